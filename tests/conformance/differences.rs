@@ -303,6 +303,13 @@ pub const DIFFERENCES: &[Difference] = &[
     ),
     row(
         Area::Agents,
+        "first-result",
+        "the first result of a check sets its status, whatever `success_before_passing` and `failures_before_critical` say",
+        "the thresholds apply from the first run on",
+        "a new instance gets no traffic before it has passed as often as its check demands",
+    ),
+    row(
+        Area::Agents,
         "alias-itself",
         "an alias check that belongs to no service counts among the checks it mirrors, and so stays critical for ever",
         "it mirrors the others",

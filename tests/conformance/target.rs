@@ -1,9 +1,21 @@
 //! An HTTP server on localhost for the checks in scripts. `/CODE` returns that status code, `/hang` never responds, and `/to/CODE`
 //! redirects to `/CODE`; the response body has the method, path, `X-Test` header and body of the request.
+//!
+//! Scripts can wait until a check has run: requests for `/CODE/NAME` are counted, and `/counted/NAME` returns 503 until there have been
+//! [`COUNTED_REQUESTS`] of them, and 200 from then on.
 
+use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::sync::OnceLock;
+
+use parking_lot::Mutex;
+
+/// A check sends its fourth request after its third result was recorded, and three is the highest threshold that a script reaches.
+const COUNTED_REQUESTS: usize = 4;
+
+/// The number of requests for each name.
+static REQUEST_COUNTS: Mutex<BTreeMap<String, usize>> = Mutex::new(BTreeMap::new());
 
 /// The port of the server, which is started by the first call.
 pub fn port() -> u16 {
@@ -18,6 +30,23 @@ pub fn port() -> u16 {
         });
         port
     })
+}
+
+/// The status code for a path that neither redirects nor hangs.
+fn status_code(path: &str) -> &str {
+    let path = path.trim_start_matches('/');
+    let Some((code, name)) = path.split_once('/') else { return path };
+
+    let mut counts = REQUEST_COUNTS.lock();
+    let count = counts.entry(name.to_owned()).or_default();
+    match code {
+        "counted" if *count >= COUNTED_REQUESTS => "200",
+        "counted" => "503",
+        code => {
+            *count += 1;
+            code
+        }
+    }
 }
 
 fn answer(mut stream: TcpStream) -> Option<()> {
@@ -38,6 +67,7 @@ fn answer(mut stream: TcpStream) -> Option<()> {
             break (format!("{line} {}", field("x-test").unwrap_or("-")), body.to_owned());
         }
     };
+
     let path = head.split(' ').nth(1).unwrap_or_default();
     let (code, more) = match path.strip_prefix("/to/") {
         Some(code) => ("302", format!("Location: /{code}\r\n")),
@@ -46,8 +76,9 @@ fn answer(mut stream: TcpStream) -> Option<()> {
             let _ = stream.read(&mut piece);
             return None;
         }
-        None => (path.trim_start_matches('/'), String::new()),
+        None => (status_code(path), String::new()),
     };
+
     let text = format!("{head} {body}");
     let length = text.len();
     let reason = match code {

@@ -41,8 +41,7 @@ pub fn run(subject: &Subject) {
     ];
     std::thread::scope(|scope| {
         let running: Vec<_> = tests.iter().map(|(name, test)| (name, scope.spawn(move || test(subject)))).collect();
-        let failed: Vec<&str> =
-            running.into_iter().filter(|_| true).filter_map(|(n, t)| t.join().err().map(|_| *n)).collect();
+        let failed: Vec<&str> = running.into_iter().filter_map(|(n, t)| t.join().err().map(|_| *n)).collect();
         assert!(failed.is_empty(), "failed: {failed:?}");
     });
 }
@@ -101,7 +100,12 @@ fn keys_wake_alone(subject: &Subject) {
 }
 
 fn register(agent: &Node, name: &str, id: &str) {
-    let body = json!({"Name": name, "ID": id, "Port": 1, "Check": {"TTL": "10m", "Status": "passing"}});
+    register_at(agent, name, id, 1);
+}
+
+/// Registers an instance with a passing check, and waits until the servers list it as healthy.
+fn register_at(agent: &Node, name: &str, id: &str, port: u16) {
+    let body = json!({"Name": name, "ID": id, "Port": port, "Check": {"TTL": "10m", "Status": "passing"}});
     agent.put("/v1/agent/service/register", &body.to_string()).ok().unwrap();
     wait("the registration", SOON, || {
         let found = agent.get(&format!("/v1/health/service/{name}?passing")).json()?;
@@ -136,10 +140,16 @@ fn services_wake_alone(subject: &Subject) {
         });
         assert!(!waiting.over(), "{path} was woken by another service");
         agent.put("/v1/agent/check/warn/service:watched-1?note=woken", "").ok().unwrap();
+        // The catalog's response has no checks, so Consul wakes that query only when the instance itself changes.
+        let has_checks = !path.contains("catalog");
+        if subject.consul && !has_checks {
+            register_at(agent, "watched", "watched-1", 2);
+        }
         let (answer, _) = waiting.end();
-        if !path.contains("catalog") {
+        if has_checks || subject.consul {
             assert!(answer.index() > index, "{path}");
         }
+
         agent.put("/v1/agent/check/pass/service:watched-1", "").ok().unwrap();
         wait("it to pass again", SOON, || {
             let found = agent.get("/v1/health/service/watched?passing").json()?;
