@@ -277,7 +277,8 @@ fn the_log_is_followed() {
     let line: Value = serde_json::from_str(&told.join().unwrap().unwrap()).unwrap();
     assert_eq!((&line["@level"], &line["@message"]), (&"debug".into(), &"request answered".into()), "{line}");
     let text = text.join().unwrap();
-    assert!(text.contains(" [DEBUG] causeway_agent.http.router.driver: request answered: code=200"), "{text}");
+    let line = regex::Regex::new(r" \[DEBUG\] causeway_http(\.\w+)+: request answered: code=200").unwrap();
+    assert!(line.is_match(&text), "{text}");
     assert!(!agent.log().contains("request answered"), "the agent's own log keeps its level");
     let _ = child.kill();
     let _ = child.wait();

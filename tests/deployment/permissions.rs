@@ -1,6 +1,6 @@
 //! A smaller permission must not lead to a greater one: where connections lead, who may make them, and which secrets are shown.
 
-mod ways_in;
+mod entry_points;
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
