@@ -9,14 +9,14 @@ use causeway_agent::failover::{self, Definitions, is_suitable};
 use causeway_gateway_testkit::world::World;
 use causeway_proto::config::{Entry, Failover as Rule, Import, Imports, ServiceResolver};
 
-use crate::follower::Follower;
+use crate::datacenter::{AGENT, Datacenter, SERVICE};
 use crate::route::Route;
-use crate::site::{AGENT, SERVICE, Site};
+use crate::subscriber::Subscriber;
 use crate::trace::Trace;
 
 const HYSTERESIS: Duration = Duration::from_secs(1);
 
-/// See the module.
+/// One agent's failover state, and what the checks need to judge it.
 pub(crate) struct Failover {
     own: usize,
     /// The datacenters that it may take answers from, and whether it prefers them in this order instead of by distance.
@@ -24,7 +24,7 @@ pub(crate) struct Failover {
     is_listed: bool,
     definitions: Definitions,
     /// Which start of the agent has this machine.
-    life: u64,
+    incarnation: u64,
     machine: Machine,
     /// The datacenter that answers.
     chosen: usize,
@@ -35,11 +35,12 @@ pub(crate) struct Failover {
 
 impl Failover {
     /// The agent of a datacenter. The seed decides between the nearest datacenter and a list, and whether one is not imported.
-    pub(crate) fn new(seed: u64, own: usize, sites: usize, trace: Trace) -> Self {
-        let others: Vec<usize> = (1..sites).map(|n| (own + n) % sites).collect();
+    pub(crate) fn new(seed: u64, own: usize, datacenters: usize, trace: Trace) -> Self {
+        let others: Vec<usize> = (1..datacenters).map(|n| (own + n) % datacenters).collect();
         let imported = others[usize::from(seed % 7 == 3)..].to_vec();
         let is_listed = seed % 4 >= 2;
-        let names = |sites: &[usize]| sites.iter().map(|site| format!("dc{site}")).collect::<Vec<_>>();
+        let names =
+            |datacenters: &[usize]| datacenters.iter().map(|datacenter| format!("dc{datacenter}")).collect::<Vec<_>>();
         let rules = names(&imported).into_iter().map(|from| Import { from, services: vec![SERVICE.into()] }).collect();
         let resolver = ServiceResolver {
             failover: Some(Rule { datacenters: names(&others), nearest: !is_listed }),
@@ -54,38 +55,42 @@ impl Failover {
         };
         let definitions = Definitions::of(&[entry], Some(Imports { rules }));
         let (machine, healthy_since) = Default::default();
-        Self { own, imported, is_listed, definitions, life: 0, machine, chosen: own, healthy_since, trace }
+        Self { own, imported, is_listed, definitions, incarnation: 0, machine, chosen: own, healthy_since, trace }
     }
 
-    /// Decides again, as the driver does. `views`: the agent's, by datacenter.
+    /// Decides again, as the runtime does. `views`: the agent's, by datacenter.
     pub(crate) fn step(
         &mut self,
         (start, now): (Instant, Duration),
-        views: &[Follower],
-        sites: &[Site],
+        views: &[Subscriber],
+        datacenters: &[Datacenter],
         wan: &mut World,
     ) {
-        if !sites[self.own].runs(AGENT) {
+        if !datacenters[self.own].runs(AGENT) {
             return;
         }
-        if self.life != sites[self.own].life(AGENT) {
-            (self.life, self.chosen) = (sites[self.own].life(AGENT), self.own);
+        if self.incarnation != datacenters[self.own].incarnation(AGENT) {
+            (self.incarnation, self.chosen) = (datacenters[self.own].incarnation(AGENT), self.own);
             (self.machine, self.healthy_since) = Default::default();
         }
-        let known = |site: usize| {
-            let rtt = Route::find(self.own, (site, AGENT), sites, wan, 0.0).map(|route| 2 * route.delay(wan));
+        let known = |datacenter: usize| {
+            let rtt =
+                Route::find(self.own, (datacenter, AGENT), datacenters, wan, 0.0).map(|route| 2 * route.delay(wan));
             let rtt_us = rtt.map(|rtt| rtt.as_micros() as u64);
-            failover::Site { datacenter: sites[site].name().into(), rtt_us, linked: rtt.is_some() }
+            failover::Site { datacenter: datacenters[datacenter].name().into(), rtt_us, linked: rtt.is_some() }
         };
-        let known: Vec<failover::Site> = (0..sites.len()).map(known).collect();
-        let number = |name: &str| sites.iter().position(|site| site.name() == name).expect("a known datacenter");
-        let fit = |site: usize, linked: bool| {
-            let view = views[site].seen();
+        let known: Vec<failover::Site> = (0..datacenters.len()).map(known).collect();
+        let number = |name: &str| {
+            datacenters.iter().position(|datacenter| datacenter.name() == name).expect("a known datacenter")
+        };
+        let fit = |datacenter: usize, linked: bool| {
+            let view = views[datacenter].seen();
             let mut instances = view.value.iter().flat_map(|value| value.instances.iter());
-            Availability::of(instances.any(|it| is_suitable(it, &[], false)), view.up && linked, site == self.own)
+            Availability::of(instances.any(|it| is_suitable(it, &[], false)), view.up && linked, datacenter == self.own)
         };
         let rule = self.definitions.find(SERVICE).expect("the service fails over");
-        let others = rule.candidates(&known, sites[self.own].name(), |from| self.definitions.takes(from, SERVICE));
+        let others =
+            rule.candidates(&known, datacenters[self.own].name(), |from| self.definitions.takes(from, SERVICE));
         let others = others.into_iter().map(|(name, cost, linked)| Candidate {
             fit: fit(number(&name), linked),
             site: Some(name),
@@ -99,13 +104,17 @@ impl Failover {
         if before != chosen {
             self.trace.event(now, format_args!("dc{}: dc{chosen} answers for {SERVICE}", self.own));
         }
-        let had_one =
-            |site: usize| views[site].seen().value.is_some() && sites[site].is_healthy_at(views[site].seen().index);
-        let is_current = |site: usize| site == self.own || views[site].seen().up && known[site].linked;
-        let healthy = self.usable().filter(|site| had_one(*site) && is_current(*site));
-        self.healthy_since =
-            healthy.map(|site| (site, self.healthy_since.get(&site).copied().unwrap_or(now))).collect();
-        self.judge(now, before, had_one(chosen));
+        let had_one = |datacenter: usize| {
+            views[datacenter].seen().value.is_some()
+                && datacenters[datacenter].is_healthy_at(views[datacenter].seen().index)
+        };
+        let is_current =
+            |datacenter: usize| datacenter == self.own || views[datacenter].seen().up && known[datacenter].linked;
+        let healthy = self.usable().filter(|datacenter| had_one(*datacenter) && is_current(*datacenter));
+        self.healthy_since = healthy
+            .map(|datacenter| (datacenter, self.healthy_since.get(&datacenter).copied().unwrap_or(now)))
+            .collect();
+        self.check_choice(now, before, had_one(chosen));
     }
 
     /// In the order of the list.
@@ -114,12 +123,14 @@ impl Failover {
     }
 
     /// `before`: the choice until now. `had_one`: whether the view of the chosen datacenter, current or not, is of a healthy instance.
-    fn judge(&self, now: Duration, before: usize, had_one: bool) {
+    fn check_choice(&self, now: Duration, before: usize, had_one: bool) {
         let (own, chosen) = (self.own, self.chosen);
-        let healthy_for = |site: usize| self.healthy_since.get(&site).map(|since| now - *since);
-        let mut preferred =
-            self.usable().take_while(|site| *site != chosen).filter(|site| self.is_listed || *site == own);
-        let wrong = if !self.usable().any(|site| site == chosen) {
+        let healthy_for = |datacenter: usize| self.healthy_since.get(&datacenter).map(|since| now - *since);
+        let mut preferred = self
+            .usable()
+            .take_while(|datacenter| *datacenter != chosen)
+            .filter(|datacenter| self.is_listed || *datacenter == own);
+        let wrong = if !self.usable().any(|datacenter| datacenter == chosen) {
             "which is not imported"
         } else if chosen != own && !had_one {
             "which has no healthy instance"
@@ -127,7 +138,7 @@ impl Failover {
             "though another is known to be healthy"
         } else if chosen != before && healthy_for(before).is_some() && healthy_for(chosen) < Some(HYSTERESIS) {
             "before it was healthy for long enough"
-        } else if preferred.any(|site| healthy_for(site) >= Some(HYSTERESIS)) {
+        } else if preferred.any(|datacenter| healthy_for(datacenter) >= Some(HYSTERESIS)) {
             "though a preferred one is healthy again"
         } else {
             return;
@@ -136,9 +147,10 @@ impl Failover {
     }
 
     /// Why the answer does not come from where it should by what is registered now.
-    pub(crate) fn unsettled(&self, sites: &[Site], wan: &World) -> Option<String> {
-        let members = self.usable().filter(|site| !wan.removed.contains(site));
-        let healthy: Vec<usize> = members.filter(|site| sites[*site].is_healthy_at(u64::MAX)).collect();
+    pub(crate) fn unrecovered(&self, datacenters: &[Datacenter], wan: &World) -> Option<String> {
+        let members = self.usable().filter(|datacenter| !wan.removed.contains(datacenter));
+        let healthy: Vec<usize> =
+            members.filter(|datacenter| datacenters[*datacenter].is_healthy_at(u64::MAX)).collect();
         let is_right = if healthy.contains(&self.own) {
             self.chosen == self.own
         } else {

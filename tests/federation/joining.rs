@@ -17,7 +17,7 @@ pub(crate) enum Requester {
 pub(crate) struct Request {
     pub(crate) token: u64,
     pub(crate) datacenter: String,
-    pub(crate) who: Requester,
+    pub(crate) requester: Requester,
 }
 
 /// How to handle a request.
@@ -53,10 +53,10 @@ impl Request {
     /// Handles the request as a gateway that has read this record; `number`: of the certificate, if it issues one.
     pub(crate) fn decide(&self, record: &[u8], unix: u64, number: u64) -> Step {
         let record = TokenRecord::opened(record, &seal()).expect("gateways read what they keep");
-        let keys = format!("keys of {:?}", self.who).into_bytes();
+        let keys = format!("keys of {:?}", self.requester).into_bytes();
         match record.decide(unix, secret(self.token).as_bytes(), &self.datacenter, &keys) {
             JoinDecision::Issue => {
-                let answer = format!("certificate {number} for {:?}", self.who).into_bytes();
+                let answer = format!("certificate {number} for {:?}", self.requester).into_bytes();
                 Step::Keep { record: record.used(unix, &keys, answer.clone()).sealed(&seal()), answer }
             }
             JoinDecision::Again(answer) => Step::Answer(answer),

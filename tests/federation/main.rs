@@ -1,5 +1,5 @@
 //! Deterministic simulation of a whole federation: datacenters whose machines gossip, whose servers apply a replicated log, and whose gateways,
-//! one or two each, link them. It runs the product's own code, except for networks, disks and Raft, which is a model (`raft`) that is held to
+//! one or two each, link them. It runs the product's own code, except for networks, disks and Raft, which is a model (`raft_model`) that is held to
 //! openraft's recorded steps. One clock and one seed decide all that happens. With some seeds datacenters start with the first release and are
 //! upgraded server by server.
 //!
@@ -29,17 +29,17 @@
     reason = "reads variables and the clock, for progress and for the time that a search may take"
 )]
 
-mod caught;
-mod datacenters;
+mod catch_panic;
+mod datacenter;
 mod failover;
 mod faults;
-mod follower;
 mod joining;
 mod newcomer;
 mod raft_tests;
 mod route;
 mod shrink;
-mod site;
+mod simulation;
+mod subscriber;
 mod tokens;
 mod trace;
 mod tunnel;
@@ -53,17 +53,17 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use caught::caught;
+use catch_panic::catch_panic;
 use causeway_testkit::raft_model::Flaw;
-use datacenters::Federation;
 use faults::{Fault, plan};
 use shrink::shortest;
+use simulation::Federation;
 use trace::Trace;
 
 /// Interval between progress messages.
-const PROGRESS: Duration = Duration::from_secs(60);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(60);
 /// Time limit for shrinking the faults of a failing seed.
-const SEARCH: Duration = Duration::from_secs(60);
+const SHRINK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How each seed is run.
 #[derive(Debug, Clone, Copy)]
@@ -78,9 +78,9 @@ struct Settings {
 impl Settings {
     /// Runs a federation with these faults. Returns the simulated time, or the broken invariant.
     fn run(self, seed: u64, faults: &[Fault], trace: &Trace) -> Result<Duration, String> {
-        caught(|| {
+        catch_panic(|| {
             let mut federation = Federation::new(seed, self.flaw, trace);
-            federation.suffer(faults, self.time);
+            federation.inject_faults(faults, self.time);
             federation.settle()
         })
     }
@@ -89,10 +89,10 @@ impl Settings {
     fn run_all(self, seeds: Range<u64>) -> (Duration, BTreeMap<u64, String>) {
         let (began, count) = (Instant::now(), seeds.end - seeds.start);
         let (next, failed) = (AtomicU64::new(seeds.start), AtomicBool::new(false));
-        let (tell, told) = mpsc::channel();
+        let (sender, results) = mpsc::channel();
         thread::scope(|scope| {
             for _ in 0..thread::available_parallelism().map_or(1, NonZero::get) {
-                let (tell, next, failed) = (tell.clone(), &next, &failed);
+                let (sender, next, failed) = (sender.clone(), &next, &failed);
                 scope.spawn(move || {
                     while !failed.load(Ordering::Relaxed) {
                         let seed = next.fetch_add(1, Ordering::Relaxed);
@@ -101,17 +101,17 @@ impl Settings {
                         }
                         let ran = self.run(seed, &plan(seed, self.time), &Trace::default());
                         failed.fetch_or(ran.is_err() && !self.keeps_going, Ordering::Relaxed);
-                        if tell.send((seed, ran)).is_err() {
+                        if sender.send((seed, ran)).is_err() {
                             return;
                         }
                     }
                 });
             }
-            drop(tell);
+            drop(sender);
             let (mut ran, mut done, mut failures) = (Duration::ZERO, 0, BTreeMap::new());
-            let mut progress_at = began + PROGRESS;
+            let mut progress_at = began + PROGRESS_INTERVAL;
             loop {
-                match told.recv_timeout(progress_at.saturating_duration_since(Instant::now())) {
+                match results.recv_timeout(progress_at.saturating_duration_since(Instant::now())) {
                     Ok((_, Ok(time))) => (ran, done) = (ran + time, done + 1),
                     Ok((seed, Err(reason))) => {
                         if self.keeps_going {
@@ -122,7 +122,7 @@ impl Settings {
                     }
                     Err(RecvTimeoutError::Timeout) => {
                         println!("{done} of {count} seeds in {} min", began.elapsed().as_secs() / 60);
-                        progress_at += PROGRESS;
+                        progress_at += PROGRESS_INTERVAL;
                     }
                     Err(RecvTimeoutError::Disconnected) => return (ran, failures),
                 }
@@ -133,10 +133,10 @@ impl Settings {
     /// Shrinks the faults of a failing seed, and describes that run.
     fn explain(self, seed: u64, reason: &str) -> String {
         let all = plan(seed, self.time);
-        let until = Instant::now() + SEARCH;
+        let until = Instant::now() + SHRINK_TIMEOUT;
         let fails = |fewer: &[Fault]| Instant::now() < until && self.run(seed, fewer, &Trace::default()).is_err();
         let faults = shortest(all.clone(), fails);
-        let trace = Trace::kept();
+        let trace = Trace::recording();
         let again = self.run(seed, &faults, &trace).err();
         let reason = again.unwrap_or_else(|| {
             format!("{reason}\n    (the second time it passed: something here is not decided by the seed)")

@@ -5,32 +5,38 @@ use std::time::Duration;
 
 use causeway_gateway::federation::join::Refusal;
 
+use crate::datacenter::Datacenter;
 use crate::joining::{Request, Requester};
-use crate::site::Site;
 
 /// Interval between attempts.
-const EVERY: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// See the module.
+/// A datacenter that has not joined yet.
 pub(crate) struct Newcomer {
-    pub(crate) site: usize,
+    pub(crate) number: usize,
     datacenter: String,
     token: u64,
-    asks_at: Duration,
+    next_attempt: Duration,
 }
 
 impl Newcomer {
     /// A datacenter that starts to join at this time.
-    pub(crate) fn new(site: usize, asks_at: Duration) -> Self {
-        Self { site, datacenter: format!("dc{site}"), token: 1, asks_at }
+    pub(crate) fn new(number: usize, next_attempt: Duration) -> Self {
+        Self { number, datacenter: format!("dc{number}"), token: 1, next_attempt }
     }
 
-    /// Advances the simulation. `first`: the datacenter with the CA key; `reaches`: whether its gateway can be reached; `steals`: whether
+    /// Advances the simulation. `first`: the datacenter with the CA key; `is_reachable`: whether its gateway can be reached; `thief_is_faster`: whether
     /// the attacker is faster. Returns whether the datacenter has its certificates.
-    pub(crate) fn step(&mut self, now: Duration, first: &mut Site, reaches: bool, steals: bool) -> bool {
+    pub(crate) fn step(
+        &mut self,
+        now: Duration,
+        first: &mut Datacenter,
+        is_reachable: bool,
+        thief_is_faster: bool,
+    ) -> bool {
         for (request, answer) in first.answers() {
             // A lost response can be requested again with the same keys.
-            if !reaches || request.who == Requester::Thief || request.token != self.token {
+            if !is_reachable || request.requester == Requester::Thief || request.token != self.token {
                 continue;
             }
             match answer {
@@ -40,13 +46,14 @@ impl Newcomer {
                 Err(refusal) => panic!("{} shows a good join token, and is refused: {refusal:?}", self.datacenter),
             }
         }
-        if now >= self.asks_at {
-            self.asks_at = now + EVERY;
+        if now >= self.next_attempt {
+            self.next_attempt = now + RETRY_INTERVAL;
             if !first.has_offered(self.token) {
                 first.offer(self.token, &self.datacenter);
-            } else if reaches {
-                for who in [Requester::Thief, Requester::Newcomer].into_iter().skip(usize::from(!steals)) {
-                    first.ask_to_join(Request { token: self.token, datacenter: self.datacenter.clone(), who });
+            } else if is_reachable {
+                for requester in [Requester::Thief, Requester::Newcomer].into_iter().skip(usize::from(!thief_is_faster))
+                {
+                    first.request_join(Request { token: self.token, datacenter: self.datacenter.clone(), requester });
                 }
             }
         }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use causeway_testkit::raft_model::{Effect, Envelope, Flaw, Image, Raft};
 
-use crate::caught::caught;
+use crate::catch_panic::catch_panic;
 
 /// Sender, receiver, message.
 type Sent = (usize, usize, Envelope<u64>);
@@ -16,7 +16,7 @@ type Sent = (usize, usize, Envelope<u64>);
 fn run(seed: u64, flaw: Option<Flaw>) -> (u64, u64) {
     let mut reads = 0;
     let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    let mut chance = move || {
+    let mut random = move || {
         // Xorshift.
         state ^= state << 13;
         state ^= state >> 7;
@@ -27,7 +27,7 @@ fn run(seed: u64, flaw: Option<Flaw>) -> (u64, u64) {
     let count = if seed.is_multiple_of(4) { 4 } else { 3 };
     let mut now = Duration::ZERO;
     let mut servers: Vec<Raft<u64>> =
-        (0..count).map(|id| Raft::new(id, Image::default(), now, chance()).with(flaw)).collect();
+        (0..count).map(|id| Raft::new(id, Image::default(), now, random()).with(flaw)).collect();
     let mut stores = vec![Vec::<(u64, u64)>::new(); count];
     let mut letters: Vec<Sent> = Vec::new();
     // Messages that take as long as an election.
@@ -44,12 +44,12 @@ fn run(seed: u64, flaw: Option<Flaw>) -> (u64, u64) {
         // For two seconds at a time, one server is cut off and receives only delayed messages. No writes are proposed there, nor shortly before.
         let away = if calm { count } else { (step / 1000 % 4) as usize };
         now += Duration::from_millis(2);
-        let at = (chance() * count as f64) as usize;
-        match (chance() * 100.0) as u32 {
+        let at = (random() * count as f64) as usize;
+        match (random() * 100.0) as u32 {
             0 if !calm => {
-                let disk = servers[at].crash(chance());
+                let disk = servers[at].crash(random());
                 stores[at] = decode(&disk.base.state);
-                servers[at] = Raft::new(at, disk, now, chance()).with(flaw);
+                servers[at] = Raft::new(at, disk, now, random()).with(flaw);
                 syncs.retain(|(of, _)| *of != at);
             }
             1..10 if at != away && step % 1000 < 800 => drop(servers[at].propose(now, Rc::new(step))),
@@ -77,32 +77,32 @@ fn run(seed: u64, flaw: Option<Flaw>) -> (u64, u64) {
             }
             _ => {}
         }
-        (0..count).for_each(|id| servers[id].tick(now, chance()));
+        (0..count).for_each(|id| servers[id].tick(now, random()));
         while late.front().is_some_and(|(at, _)| *at <= step) {
             if let Some((_, (from, to, letter))) = late.pop_front() {
-                servers[to].handle(now, from, letter, chance());
+                servers[to].handle(now, from, letter, random());
             }
         }
-        for _ in 0..(chance() * 8.0) as usize {
+        for _ in 0..(random() * 8.0) as usize {
             if !letters.is_empty() {
-                let place = if calm { 0 } else { (chance() * letters.len() as f64) as usize };
+                let place = if calm { 0 } else { (random() * letters.len() as f64) as usize };
                 let (from, to, letter) = letters.remove(place);
                 if from == away || to == away {
                     continue;
                 }
-                if !calm && chance() < 0.05 {
+                if !calm && random() < 0.05 {
                     late.push_back((step + 700, (from, to, letter)));
                     continue;
                 }
-                if !calm && chance() < 0.1 {
+                if !calm && random() < 0.1 {
                     letters.push((from, to, letter.clone()));
                 }
-                if calm || chance() > 0.1 {
-                    servers[to].handle(now, from, letter, chance());
+                if calm || random() > 0.1 {
+                    servers[to].handle(now, from, letter, random());
                 }
             }
         }
-        if !syncs.is_empty() && chance() < 0.8 {
+        if !syncs.is_empty() && random() < 0.8 {
             let (at, write) = syncs.remove(0);
             servers[at].synced(write);
         }
@@ -153,7 +153,7 @@ fn the_model_keeps_what_it_acknowledged() {
 #[test]
 fn each_flaw_of_the_model_is_found() {
     for flaw in Flaw::ALL {
-        let found = (1..1000).find_map(|seed| Some((seed, caught(|| run(seed, Some(flaw))).err()?)));
+        let found = (1..1000).find_map(|seed| Some((seed, catch_panic(|| run(seed, Some(flaw))).err()?)));
         let (seed, reason) = found.unwrap_or_else(|| panic!("{flaw:?} is not found by 1000 seeds"));
         println!("{flaw:?} is found by seed {seed}: {reason}");
     }

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use causeway_gateway_testkit::world::World;
 
-use crate::datacenters::gateways;
-use crate::site::{AGENT, GATEWAYS, Site};
+use crate::datacenter::{AGENT, Datacenter, GATEWAYS};
+use crate::simulation::gateways;
 
 /// The path of one connection.
 pub(crate) struct Route {
@@ -13,30 +13,37 @@ pub(crate) struct Route {
     from: usize,
     /// Datacenter and machine at the far end, and which start of it.
     to: (usize, usize),
-    life: u64,
+    incarnation: u64,
     /// Gateways on the path, the agent's first; none within a datacenter.
     gateways: Vec<usize>,
 }
 
 impl Route {
-    /// Connects, if there is a path. Gateways are tried in order, from a random one; `chance`: 0 to 1.
-    pub(crate) fn find(from: usize, to: (usize, usize), sites: &[Site], wan: &mut World, chance: f64) -> Option<Self> {
-        let route = |gateways| Self { from, to, life: sites[to.0].life(to.1), gateways };
-        let arrives = |route: &Self| sites[to.0].passes(route.ends(sites)[1], to.1);
+    /// Connects, if there is a path. Gateways are tried in order, from a random one; `random`: 0 to 1.
+    pub(crate) fn find(
+        from: usize,
+        to: (usize, usize),
+        datacenters: &[Datacenter],
+        wan: &mut World,
+        random: f64,
+    ) -> Option<Self> {
+        let route = |gateways| Self { from, to, incarnation: datacenters[to.0].incarnation(to.1), gateways };
+        let arrives = |route: &Self| datacenters[to.0].passes(route.ends(datacenters)[1], to.1);
         if from == to.0 {
             return Some(route(Vec::new())).filter(arrives);
         }
-        let mut near: Vec<(usize, usize)> = gateways(wan, from, sites.len()).collect();
-        let first = (chance * 100.0) as usize % near.len();
+        let mut near: Vec<(usize, usize)> = gateways(wan, from, datacenters.len()).collect();
+        let first = (random * 100.0) as usize % near.len();
         near.rotate_left(first);
-        near.retain(|(_, at)| sites[from].passes(AGENT, *at));
-        let ways = near.into_iter().map(|(gateway, _)| wan.follow(gateway, sites[to.0].name()));
-        ways.filter(|(_, arrives)| *arrives).map(|(way, _)| route(way)).find(arrives)
+        near.retain(|(_, at)| datacenters[from].passes(AGENT, *at));
+        let paths = near.into_iter().map(|(gateway, _)| wan.follow(gateway, datacenters[to.0].name()));
+        paths.filter(|(_, arrives)| *arrives).map(|(path, _)| route(path)).find(arrives)
     }
 
     /// The machines of the first and the last gateway; without any, the agent's.
-    fn ends(&self, sites: &[Site]) -> [usize; 2] {
-        [self.gateways.first(), self.gateways.last()].map(|end| end.map_or(AGENT, |end| GATEWAYS[end / sites.len()]))
+    fn ends(&self, datacenters: &[Datacenter]) -> [usize; 2] {
+        [self.gateways.first(), self.gateways.last()]
+            .map(|end| end.map_or(AGENT, |end| GATEWAYS[end / datacenters.len()]))
     }
 
     fn hops(&self) -> impl Iterator<Item = (usize, usize)> {
@@ -49,23 +56,24 @@ impl Route {
     }
 
     /// Whether the far end and all links still exist. Otherwise the connection is lost, with all that is in flight.
-    pub(crate) fn is_whole(&self, sites: &[Site], wan: &World) -> bool {
-        sites[self.to.0].life(self.to.1) == self.life && self.hops().all(|(near, far)| wan.is_linked(near, far))
+    pub(crate) fn is_intact(&self, datacenters: &[Datacenter], wan: &World) -> bool {
+        datacenters[self.to.0].incarnation(self.to.1) == self.incarnation
+            && self.hops().all(|(near, far)| wan.is_linked(near, far))
     }
 
     /// Whether data gets from the agent to the far end now.
-    pub(crate) fn passes_out(&self, sites: &[Site], wan: &World) -> bool {
-        let [near, far] = self.ends(sites);
-        sites[self.from].passes(AGENT, near)
-            && sites[self.to.0].passes(far, self.to.1)
+    pub(crate) fn passes_out(&self, datacenters: &[Datacenter], wan: &World) -> bool {
+        let [near, far] = self.ends(datacenters);
+        datacenters[self.from].passes(AGENT, near)
+            && datacenters[self.to.0].passes(far, self.to.1)
             && self.hops().all(|(near, far)| wan.passes(near, far))
     }
 
     /// Whether data gets from the far end to the agent now.
-    pub(crate) fn passes_in(&self, sites: &[Site], wan: &World) -> bool {
-        let [near, far] = self.ends(sites);
-        sites[self.to.0].passes(self.to.1, far)
-            && sites[self.from].passes(near, AGENT)
+    pub(crate) fn passes_in(&self, datacenters: &[Datacenter], wan: &World) -> bool {
+        let [near, far] = self.ends(datacenters);
+        datacenters[self.to.0].passes(self.to.1, far)
+            && datacenters[self.from].passes(near, AGENT)
             && self.hops().all(|(near, far)| wan.passes(far, near))
     }
 

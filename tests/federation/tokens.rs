@@ -10,7 +10,7 @@ use causeway_server::store::State;
 /// The primary datacenter, whose tokens are valid everywhere.
 pub(crate) const PRIMARY: &str = "dc0";
 /// Lifetime of expiring tokens, milliseconds.
-const LIFE_MS: u64 = 1000;
+const TOKEN_LIFETIME_MS: u64 = 1000;
 
 fn secret(number: u64) -> String {
     format!("secret of {number}")
@@ -22,7 +22,7 @@ fn accessor(number: u64) -> String {
 
 /// Creates a token; `now_ms`: by the leader's clock. Every second one expires.
 pub(crate) fn make(number: u64, now_ms: u64) -> Command {
-    let expiration_time_ms = if number.is_multiple_of(2) { now_ms + LIFE_MS } else { 0 };
+    let expiration_time_ms = if number.is_multiple_of(2) { now_ms + TOKEN_LIFETIME_MS } else { 0 };
     let (accessor_id, secret_id) = (accessor(number), secret(number));
     let token = Token { accessor_id, secret_id, expiration_time_ms, ..Token::default() };
     Command::Acl(Change { set: vec![Item { item: Some(Of::Token(token)) }], ..Change::default() })

@@ -7,8 +7,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 /// Lines kept of each kind; the oldest are evicted.
-const EVENTS: usize = 100;
-const DETAILS: usize = 40;
+const MAX_EVENTS: usize = 100;
+const MAX_DETAILS: usize = 40;
 
 #[derive(Debug, Default)]
 struct Lines {
@@ -23,27 +23,33 @@ pub(crate) struct Trace(Option<Rc<RefCell<Lines>>>);
 
 impl Trace {
     /// A trace that records.
-    pub(crate) fn kept() -> Self {
+    pub(crate) fn recording() -> Self {
         Self(Some(Rc::default()))
     }
 
     /// Records an event that others follow from: a fault, an election, a machine that starts.
     pub(crate) fn event(&self, now: Duration, text: impl fmt::Display) {
-        self.keep(now, text, EVENTS, |lines| &mut lines.events);
+        self.record(now, text, MAX_EVENTS, |lines| &mut lines.events);
     }
 
     /// Records one of many: a write, a read.
     pub(crate) fn detail(&self, now: Duration, text: impl fmt::Display) {
-        self.keep(now, text, DETAILS, |lines| &mut lines.details);
+        self.record(now, text, MAX_DETAILS, |lines| &mut lines.details);
     }
 
-    fn keep(&self, now: Duration, text: impl fmt::Display, most: usize, of: fn(&mut Lines) -> &mut VecDeque<u64>) {
+    fn record(
+        &self,
+        now: Duration,
+        text: impl fmt::Display,
+        max_lines: usize,
+        of: fn(&mut Lines) -> &mut VecDeque<u64>,
+    ) {
         let Some(lines) = &self.0 else { return };
         let lines = &mut *lines.borrow_mut();
         let number = lines.text.last_key_value().map_or(0, |(last, _)| last + 1);
         lines.text.insert(number, format!("{:>9.3} s  {text}", now.as_secs_f64()));
         of(lines).push_back(number);
-        if of(lines).len() > most
+        if of(lines).len() > max_lines
             && let Some(oldest) = of(lines).pop_front()
         {
             lines.text.remove(&oldest);
@@ -64,12 +70,12 @@ mod tests {
 
     #[test]
     fn details_push_out_no_events() {
-        let trace = Trace::kept();
+        let trace = Trace::recording();
         trace.event(Duration::ZERO, "a fault");
         (0..1000).for_each(|n| trace.detail(Duration::from_millis(n), format_args!("write {n}")));
         trace.event(Duration::from_secs(1), "another");
         let text = trace.to_string();
-        assert_eq!(text.lines().count(), DETAILS + 2, "{text}");
+        assert_eq!(text.lines().count(), MAX_DETAILS + 2, "{text}");
         let ends = (text.lines().next(), text.lines().last());
         assert_eq!(ends, (Some("    0.000 s  a fault"), Some("    1.000 s  another")));
         assert!(text.contains("    0.999 s  write 999\n") && !text.contains("write 9\n"), "{text}");

@@ -5,9 +5,9 @@ use std::time::Duration;
 use causeway_proto::kv::{ApplyRequest, Verb};
 
 /// The lock's key.
-pub(super) const LOCK: &str = "lock";
+pub(super) const LOCK_KEY: &str = "lock";
 /// Lock delay after a holder's session ended, since the holder may not know yet.
-pub(super) const DELAY: Duration = Duration::from_secs(2);
+pub(super) const LOCK_DELAY: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
 pub(super) struct Lock {
@@ -43,6 +43,6 @@ impl Lock {
     /// knows of no delay.
     pub(super) fn free_at(&self, delayed_by: Option<u64>) -> Duration {
         let lost = self.lost.filter(|(index, _)| Some(*index) == delayed_by);
-        lost.map_or(Duration::ZERO, |(_, since)| since + DELAY)
+        lost.map_or(Duration::ZERO, |(_, since)| since + LOCK_DELAY)
     }
 }

@@ -1,6 +1,6 @@
 //! An agent's view of a service in any datacenter: the server that publishes it, the gateways that forward it, and the agent's state machine.
 //!
-//! Streams advance step by step and follow the drivers: a silent stream is closed and reopened at any server.
+//! Streams advance step by step and imitate the runtime: a silent stream is closed and reopened at any server.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -18,28 +18,28 @@ use causeway_server::store::Watch;
 use futures::FutureExt;
 use prost::Message;
 
+use crate::datacenter::{AGENT, Datacenter, SERVER_COUNT, SERVICE};
 use crate::route::Route;
-use crate::site::{AGENT, SERVERS, SERVICE, Site};
 
 /// Interval between steps.
-pub(crate) const STEP: Duration = Duration::from_millis(100);
+pub(crate) const STEP_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval between a server's heartbeats.
-const HEARTBEAT: Duration = Duration::from_secs(1);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// Longest time for which a change may be missing in a view that claims to be current: the last event may have been in flight for almost
 /// [`SILENCE`], the stream may have been silent since for [`BEHIND`], and its server may have heard no leader for as long, which it reports
 /// each second.
-const UNSEEN: Duration = Duration::from_secs(10);
+const MAX_UNSEEN_CHANGE_AGE: Duration = Duration::from_secs(10);
 
 /// The stream of one view.
 struct Stream {
     /// The path to the publishing server.
     route: Route,
     watch: Watch,
-    look: SubjectState,
+    subject_state: SubjectState,
     index: u64,
-    beat_at: Duration,
+    next_heartbeat: Duration,
     /// Events in flight, with the time at which they were sent.
-    under_way: VecDeque<(Duration, Bytes)>,
+    in_flight: VecDeque<(Duration, Bytes)>,
     splitter: Splitter,
     topic: Topic,
     position: Position,
@@ -51,31 +51,31 @@ impl Stream {
         bytes.put_u8(0);
         bytes.put_u32(u32::try_from(event.encoded_len()).expect("events are short"));
         event.encode(&mut bytes).expect("memory takes an event");
-        self.under_way.push_back((now, bytes.freeze()));
+        self.in_flight.push_back((now, bytes.freeze()));
     }
 
     /// The server publishes changes, of which only its watch informs it, and heartbeats.
-    fn tell(&mut self, now: Duration, site: &Site) {
-        let Some(store) = site.store(self.route.host()) else { return };
+    fn publish(&mut self, now: Duration, datacenter: &Datacenter) {
+        let Some(store) = datacenter.store(self.route.host()) else { return };
         if self.watch.changed().now_or_never().is_some() {
-            let look = SubjectState::at(&store.state(), &subject());
-            for event in look.since(&self.look) {
+            let subject_state = SubjectState::at(&store.state(), &subject());
+            for event in subject_state.since(&self.subject_state) {
                 self.index = event.index;
                 self.send(now, &event);
             }
-            self.look = look;
+            self.subject_state = subject_state;
         }
-        if self.beat_at <= now {
-            self.beat_at = now + HEARTBEAT;
-            self.send(now, &heartbeat(self.index, site.contact(self.route.host())));
+        if self.next_heartbeat <= now {
+            self.next_heartbeat = now + HEARTBEAT_INTERVAL;
+            self.send(now, &heartbeat(self.index, datacenter.contact(self.route.host())));
         }
     }
 
     /// Events that have arrived by now, as the agent's gateway forwards them.
     fn arrived(&mut self, now: Duration, wan: &World) -> Vec<ViewEvent> {
         let delay = self.route.delay(wan);
-        while self.under_way.front().is_some_and(|(sent, _)| *sent + delay <= now) {
-            let Some((_, bytes)) = self.under_way.pop_front() else { break };
+        while self.in_flight.front().is_some_and(|(sent, _)| *sent + delay <= now) {
+            let Some((_, bytes)) = self.in_flight.pop_front() else { break };
             self.splitter.push(&bytes);
             while let Some(event) = self.splitter.take().expect("a gateway reads what a server sends") {
                 self.topic.take(event).expect("a stream begins with a snapshot");
@@ -94,123 +94,133 @@ fn subject() -> Subject {
     Subject::Service(SERVICE.into())
 }
 
-/// See the module.
-pub(crate) struct Follower {
+/// One agent's subscription to the service in one datacenter.
+pub(crate) struct Subscriber {
     own: usize,
     of: usize,
     /// Which start of the agent has this view.
-    life: u64,
+    incarnation: u64,
     view: Machine<ServiceContent>,
     /// The published state, as readers see it.
     seen: State<ServiceView>,
     stream: Option<Stream>,
-    heard: Duration,
+    last_received: Duration,
     /// Next attempt to open a stream, after `attempt` failures.
-    again_at: Duration,
+    retry_at: Duration,
     attempt: u32,
 }
 
-impl Follower {
+impl Subscriber {
     /// An agent of datacenter `own` that subscribes to [`SERVICE`] of datacenter `of`.
     pub(crate) fn new(own: usize, of: usize) -> Self {
         let view = Machine::new();
         let seen = view.state();
-        let (heard, again_at) = (Duration::ZERO, Duration::ZERO);
-        Self { own, of, life: 0, view, seen, stream: None, heard, again_at, attempt: 0 }
+        let (last_received, retry_at) = (Duration::ZERO, Duration::ZERO);
+        Self { own, of, incarnation: 0, view, seen, stream: None, last_received, retry_at, attempt: 0 }
     }
 
-    /// Advances by one step. `start`: origin of the simulated clock; `chance`: random, 0 to 1.
-    pub(crate) fn step(&mut self, (start, now): (Instant, Duration), sites: &[Site], wan: &mut World, chance: f64) {
-        let (own, of) = (&sites[self.own], &sites[self.of]);
+    /// Advances by one step. `start`: origin of the simulated clock; `random`: random, 0 to 1.
+    pub(crate) fn step(
+        &mut self,
+        (start, now): (Instant, Duration),
+        datacenters: &[Datacenter],
+        wan: &mut World,
+        random: f64,
+    ) {
+        let (own, of) = (&datacenters[self.own], &datacenters[self.of]);
         if !own.runs(AGENT) {
             return;
         }
-        if self.life != own.life(AGENT) {
-            *self = Self { life: own.life(AGENT), ..Self::new(self.own, self.of) };
+        if self.incarnation != own.incarnation(AGENT) {
+            *self = Self { incarnation: own.incarnation(AGENT), ..Self::new(self.own, self.of) };
         }
-        if self.stream.is_none() && self.again_at <= now {
-            self.stream = self.open(now, sites, wan, chance);
+        if self.stream.is_none() && self.retry_at <= now {
+            self.stream = self.open(now, datacenters, wan, random);
             let contact = self.stream.as_ref().map(|stream| of.contact(stream.route.host()));
             self.view.opened(start + now, Duration::ZERO, contact.unwrap_or_default());
-            self.heard = now;
+            self.last_received = now;
         }
-        let Some(stream) = self.stream.as_mut().filter(|stream| stream.route.is_whole(sites, wan)) else {
-            if self.again_at <= now {
-                self.fail(now, chance);
+        let Some(stream) = self.stream.as_mut().filter(|stream| stream.route.is_intact(datacenters, wan)) else {
+            if self.retry_at <= now {
+                self.fail(now, random);
             }
-            return self.judge(start + now, now, of);
+            return self.check_staleness(start + now, now, of);
         };
         if of.runs(stream.route.host()) {
-            stream.tell(now, of);
+            stream.publish(now, of);
         }
-        let events = if stream.route.passes_in(sites, wan) { stream.arrived(now, wan) } else { Vec::new() };
+        let events = if stream.route.passes_in(datacenters, wan) { stream.arrived(now, wan) } else { Vec::new() };
         for event in events {
             match self.view.handle(start + now, event) {
                 // The agent was paused. The stream is closed below, since it has been silent.
                 Err(Violation::Late) => break,
                 effect => {
-                    self.heard = now;
+                    self.last_received = now;
                     if effect.expect("a view takes what its server sends") == Effect::Publish {
                         self.seen = self.view.state();
                         self.attempt = 0;
                         // A reader may run between two events.
-                        self.judge(start + now, now, of);
+                        self.check_staleness(start + now, now, of);
                     }
                 }
             }
         }
         if self.view.is_absent() {
             // The service does not exist yet, and no view is kept for it.
-            *self = Self { life: self.life, again_at: now + HEARTBEAT, ..Self::new(self.own, self.of) };
-        } else if now >= self.heard + SILENCE {
-            self.fail(now, chance);
-        } else if now >= self.heard + BEHIND && self.view.silent() == Effect::Publish {
+            *self = Self {
+                incarnation: self.incarnation,
+                retry_at: now + HEARTBEAT_INTERVAL,
+                ..Self::new(self.own, self.of)
+            };
+        } else if now >= self.last_received + SILENCE {
+            self.fail(now, random);
+        } else if now >= self.last_received + BEHIND && self.view.silent() == Effect::Publish {
             self.seen = self.view.state();
         }
-        self.judge(start + now, now, of);
+        self.check_staleness(start + now, now, of);
     }
 
-    fn open(&self, now: Duration, sites: &[Site], wan: &mut World, chance: f64) -> Option<Stream> {
-        let of = &sites[self.of];
-        let server = (chance * SERVERS as f64) as usize;
-        let route = Route::find(self.own, (self.of, server), sites, wan, chance)?;
+    fn open(&self, now: Duration, datacenters: &[Datacenter], wan: &mut World, random: f64) -> Option<Stream> {
+        let of = &datacenters[self.of];
+        let server = (random * SERVER_COUNT as f64) as usize;
+        let route = Route::find(self.own, (self.of, server), datacenters, wan, random)?;
         // A server that has heard no leader since its start does not know its own staleness, and its view does not report one.
         let is_dated = of.contact(server) < Duration::MAX;
         let store = of.store(server).filter(|_| is_dated && of.runs(server))?;
         // Registered before the first read, so that no change is missed in between.
         let watch = store.watch(&[subject().topic()]);
-        let look = SubjectState::at(&store.state(), &subject());
+        let subject_state = SubjectState::at(&store.state(), &subject());
         let mut stream = Stream {
             route,
             watch,
-            index: look.index,
-            look: look.clone(),
+            index: subject_state.index,
+            subject_state: subject_state.clone(),
             // A server that is cut off reports this at once.
-            beat_at: if of.contact(server) > HEARTBEAT { now } else { now + HEARTBEAT },
-            under_way: VecDeque::new(),
+            next_heartbeat: if of.contact(server) > HEARTBEAT_INTERVAL { now } else { now + HEARTBEAT_INTERVAL },
+            in_flight: VecDeque::new(),
             splitter: Splitter::default(),
             topic: Topic::default(),
             position: Position::default(),
         };
-        look.snapshot().for_each(|event| stream.send(now, &event));
+        subject_state.snapshot().for_each(|event| stream.send(now, &event));
         Some(stream)
     }
 
     /// The stream broke, or could not be opened.
-    fn fail(&mut self, now: Duration, chance: f64) {
+    fn fail(&mut self, now: Duration, random: f64) {
         self.stream = None;
         self.attempt += 1;
-        self.again_at = now + backoff(self.attempt, chance);
+        self.retry_at = now + backoff(self.attempt, random);
         if self.view.broken(Reason::Unreachable) == Effect::Publish {
             self.seen = self.view.state();
         }
     }
 
     /// Asserts that the view is no staler than it claims.
-    fn judge(&self, instant: Instant, now: Duration, of: &Site) {
+    fn check_staleness(&self, instant: Instant, now: Duration, of: &Datacenter) {
         let Some(value) = &self.seen.value else { return };
         let age = self.seen.age(instant).unwrap_or_default();
-        let newest = of.registered_before(now.saturating_sub(age).saturating_sub(UNSEEN));
+        let newest = of.registered_before(now.saturating_sub(age).saturating_sub(MAX_UNSEEN_CHANGE_AGE));
         let (reader, name, index) = (self.own, of.name(), self.seen.index);
         assert!(
             index >= newest,
@@ -231,8 +241,8 @@ impl Follower {
     }
 
     /// Why the view is not current yet.
-    pub(crate) fn unsettled(&self, now: Instant, sites: &[Site]) -> Option<String> {
-        let (newest, age) = (sites[self.of].registered_before(Duration::MAX), self.seen.age(now));
+    pub(crate) fn unrecovered(&self, now: Instant, datacenters: &[Datacenter]) -> Option<String> {
+        let (newest, age) = (datacenters[self.of].registered_before(Duration::MAX), self.seen.age(now));
         let (own, of, index) = (self.own, self.of, self.seen.index);
         // A service that was never registered has no view.
         (newest > 0 && (age.is_some() || index < newest))

@@ -19,10 +19,10 @@ use causeway_server::store::autopilot::defaults;
 use causeway_testkit::raft_model::{LEASE, Members};
 use rand::RngExt;
 
-use super::{HOSTS, SERVERS, Server, Site, SiteEvent};
+use super::{Datacenter, DatacenterEvent, HOST_COUNT, SERVER_COUNT, Server};
 
 /// What a leader remembers of the servers during its term.
-pub(super) struct Turn {
+pub(super) struct LeaderTerm {
     term: u64,
     since: Instant,
     tracker: Tracker,
@@ -41,29 +41,29 @@ fn known(state: &State, name: &str) -> Option<CatalogNode> {
     })
 }
 
-impl Site {
+impl Datacenter {
     /// Name of the machine with this Raft ID.
     pub(super) fn name_of(&self, id: usize) -> String {
-        match (id % HOSTS, id / HOSTS) {
+        match (id % HOST_COUNT, id / HOST_COUNT) {
             (at, 0) => format!("{}-{at}", self.name),
-            (at, turn) => format!("{}-{at}-{turn}", self.name),
+            (at, replacement) => format!("{}-{at}-{replacement}", self.name),
         }
     }
 
     fn peer(&self, id: usize) -> Peer {
-        let (node, ip) = (self.name_of(id), self.address(id % HOSTS).ip());
+        let (node, ip) = (self.name_of(id), self.address(id % HOST_COUNT).ip());
         Peer { uuid: node.clone(), node, address: SocketAddr::new(ip, 8300).to_string() }
     }
 
     /// The server with this ID, if it can be called from `at`.
     fn answering(&self, at: usize, id: usize) -> Option<&Server> {
-        let there = id % HOSTS;
+        let there = id % HOST_COUNT;
         let answers = at == there || (self.passes(at, there) && self.passes(there, at));
         self.hosts[there].server.as_ref().filter(|server| answers && server.raft.id() == id)
     }
 
     /// Periodic check of a server, twice a second.
-    pub(super) fn look_around(&mut self, at: usize) {
+    pub(super) fn check_membership(&mut self, at: usize) {
         if !self.runs(at) {
             return;
         }
@@ -71,56 +71,59 @@ impl Site {
         let servers = peers::servers(&members, &self.name);
         let Some(server) = &mut self.hosts[at].server else { return };
         if server.raft.members().voters.is_empty() {
-            self.begin_cluster(at, &servers);
+            self.try_bootstrap(at, &servers);
         } else if server.raft.is_ready() {
-            self.keep_servers(at, &servers);
-            self.keep_catalog(at, &members);
+            self.reconcile_voters(at, &servers);
+            self.reconcile_catalog(at, &members);
         } else {
-            server.turn = None;
+            server.leader_term = None;
         }
-        self.serve(at);
+        self.drive_raft(at);
     }
 
     /// A server without a cluster asks the others for one, and may bootstrap it.
-    fn begin_cluster(&mut self, at: usize, servers: &[Candidate]) {
+    fn try_bootstrap(&mut self, at: usize, servers: &[Candidate]) {
         let probe = |server: &Candidate| {
             let there = self.answering(at, usize::try_from(server.id).ok()?)?;
             let is_fresh = there.raft.members().voters.is_empty();
             Some((server.id, if is_fresh { Probe::Fresh } else { Probe::Initialised }))
         };
         let probes: HashMap<u64, Probe> = servers.iter().filter_map(probe).collect();
-        let (own, life) = (self.hosts[at].is.raft as u64, self.hosts[at].life);
-        if let Bootstrap::Begin(voters) = peers::bootstrap(own, SERVERS, servers, &probes) {
+        let (own, incarnation) = (self.hosts[at].identity.raft as u64, self.hosts[at].incarnation);
+        if let Bootstrap::Begin(voters) = peers::bootstrap(own, SERVER_COUNT, servers, &probes) {
             let voters = voters.into_keys().filter_map(|id| usize::try_from(id).ok()).collect();
             // The cluster may change between the responses and the decision.
-            let later =
-                if self.rng.random_bool(0.9) { self.between(100, 10_000) } else { self.between(100, 1_000_000) };
-            self.push(later, SiteEvent::Found { at, life, voters });
+            let later = if self.rng.random_bool(0.9) {
+                self.random_delay(100, 10_000)
+            } else {
+                self.random_delay(100, 1_000_000)
+            };
+            self.push(later, DatacenterEvent::StartCluster { at, incarnation, voters });
         }
     }
 
     /// Bootstraps a cluster as decided.
-    pub(super) fn found(&mut self, at: usize, life: u64, voters: BTreeSet<usize>) {
+    pub(super) fn start_cluster(&mut self, at: usize, incarnation: u64, voters: BTreeSet<usize>) {
         let now = self.now;
-        if !self.hosts[at].up || self.hosts[at].life != life {
+        if !self.hosts[at].up || self.hosts[at].incarnation != incarnation {
             return;
         }
         if let Some(server) = self.hosts[at].server.as_mut().filter(|server| server.raft.members().voters.is_empty()) {
             server.raft.found(now, voters);
             self.event(format_args!("server {at} begins a cluster"));
-            self.serve(at);
+            self.drive_raft(at);
         }
     }
 
     /// The leader adjusts Raft's membership to the existing servers.
-    fn keep_servers(&mut self, at: usize, servers: &[Candidate]) {
+    fn reconcile_voters(&mut self, at: usize, servers: &[Candidate]) {
         let (now, config) = (self.start + self.now, defaults());
         let unix_ms = self.wall_ms(at);
         let raises = self.rng.random_bool(0.05);
         let Some(server) = &mut self.hosts[at].server else { return };
         let (term, own, last) = (server.raft.term(), server.raft.id(), server.raft.last());
-        let before = server.turn.take().filter(|turn| turn.term == term);
-        let mut turn = before.unwrap_or_else(|| Turn {
+        let before = server.leader_term.take().filter(|leader_term| leader_term.term == term);
+        let mut leader_term = before.unwrap_or_else(|| LeaderTerm {
             term,
             since: now,
             tracker: Tracker::default(),
@@ -132,7 +135,7 @@ impl Site {
         let seen = all.iter().map(|id| {
             let gossip = servers.iter().find(|server| server.id == *id as u64);
             let report = self.answering(at, *id).map(|server| Report {
-                last_contact: if *id == own { Duration::ZERO } else { self.contact(id % HOSTS) },
+                last_contact: if *id == own { Duration::ZERO } else { self.contact(id % HOST_COUNT) },
                 term: server.raft.term(),
                 last: server.raft.last(),
             });
@@ -147,8 +150,8 @@ impl Site {
             }
         });
         let leader = LeaderState { id: own as u64, term, last, lease: LEASE, unix_ms };
-        turn.health.note(now, leader, &config, &seen.collect::<Vec<_>>());
-        let now_is = Configuration {
+        leader_term.health.note(now, leader, &config, &seen.collect::<Vec<_>>());
+        let configuration = Configuration {
             voters: members.voters.iter().map(|id| *id as u64).collect(),
             is_joint: false,
             peers: all.iter().map(|id| (*id as u64, self.peer(*id))).collect(),
@@ -158,14 +161,14 @@ impl Site {
         let rules = Rules {
             cleanup: config.cleanup_dead_servers,
             max_trailing: config.max_trailing_logs,
-            stable: turn.health.stable(now, stabilization(&config, now - turn.since)),
+            stable: leader_term.health.stable(now, stabilization(&config, now - leader_term.since)),
             feature_level: server.store.state().feature_level(),
             ..Rules::default()
         };
-        let change = turn.tracker.next(now, own as u64, servers, &now_is, &rules);
+        let change = leader_term.tracker.next(now, own as u64, servers, &configuration, &rules);
         let mut next = members.clone();
         if let Some(server) = &mut self.hosts[at].server {
-            server.turn = Some(turn);
+            server.leader_term = Some(leader_term);
         }
         if let Some(change) = change {
             self.detail(format_args!("server {at} changes who is in the cluster: {change:?}"));
@@ -201,13 +204,13 @@ impl Site {
         }
         let levels = peers::servers(&self.hosts[at].gossip.members(), &self.name);
         let levels: HashMap<u64, u32> = levels.into_iter().map(|server| (server.id, server.feature_level)).collect();
-        let (now, knows) = (self.now, self.hosts[at].is.knows);
+        let (now, supported_level) = (self.now, self.hosts[at].identity.supported_level);
         let Some(server) = &mut self.hosts[at].server else { return false };
         let Members { voters, learners } = server.raft.members();
         let all = voters.union(learners).map(|id| (*id as u64, ""));
-        let stands_in_the_way =
-            knows < level || !feature::objections(level, server.raft.id() as u64, all, &levels).is_empty();
-        !stands_in_the_way && server.raft.propose(now, Rc::new(feature::raise(level))).is_some()
+        let is_blocked =
+            supported_level < level || !feature::objections(level, server.raft.id() as u64, all, &levels).is_empty();
+        !is_blocked && server.raft.propose(now, Rc::new(feature::raise(level))).is_some()
     }
 
     /// Writes a command as a leader does, after raising the feature level if needed. Returns its term and index.
@@ -220,9 +223,9 @@ impl Site {
     }
 
     /// The leader updates the catalog from gossip.
-    fn keep_catalog(&mut self, at: usize, members: &[Member]) {
+    fn reconcile_catalog(&mut self, at: usize, members: &[Member]) {
         let Some(store) = self.store(at) else { return };
-        let (state, own) = (store.state(), &self.hosts[at].is.name);
+        let (state, own) = (store.state(), &self.hosts[at].identity.name);
         let of = |member: &Member| reconcile::member(member, members, known(&state, &member.name).as_ref(), own);
         let commands: Vec<Command> = members.iter().flat_map(of).collect();
         for command in commands {
@@ -232,30 +235,30 @@ impl Site {
 
     /// Whether the cluster can do without any one of its servers.
     pub(super) fn can_lose_a_server(&self) -> bool {
-        let servers = &self.hosts[..SERVERS];
-        let all: BTreeSet<usize> = servers.iter().map(|host| host.is.raft).collect();
+        let servers = &self.hosts[..SERVER_COUNT];
+        let all: BTreeSet<usize> = servers.iter().map(|host| host.identity.raft).collect();
         let leads =
             |server: &Server| server.raft.is_ready() && server.raft.is_agreed() && server.raft.members().voters == all;
         servers.iter().all(|host| host.up) && servers.iter().filter_map(|host| host.server.as_ref()).any(leads)
     }
 
     /// What Raft's membership or the catalog lacks of the existing machines.
-    pub(super) fn lacks(&self) -> Option<String> {
+    pub(super) fn missing_members(&self) -> Option<String> {
         let name = &self.name;
-        let wanted: BTreeSet<usize> = self.hosts[..SERVERS].iter().map(|host| host.is.raft).collect();
+        let expected: BTreeSet<usize> = self.hosts[..SERVER_COUNT].iter().map(|host| host.identity.raft).collect();
         for (at, server) in self.hosts.iter().enumerate().filter_map(|(at, host)| Some((at, host.server.as_ref()?))) {
             let Members { voters, learners } = server.raft.members();
-            if *voters != wanted || !learners.is_empty() {
+            if *voters != expected || !learners.is_empty() {
                 return Some(format!(
-                    "for server {at} of {name} {voters:?} vote, not {wanted:?}, and {learners:?} learn"
+                    "for server {at} of {name} {voters:?} vote, not {expected:?}, and {learners:?} learn"
                 ));
             }
             let state = server.store.state();
             let is_there = |host: &&super::Host| {
-                known(&state, &host.is.name).and_then(|known| known.serf).as_deref() == Some("passing")
+                known(&state, &host.identity.name).and_then(|known| known.serf).as_deref() == Some("passing")
             };
             if let Some(host) = self.hosts.iter().find(|host| !is_there(host)) {
-                return Some(format!("the catalog at server {at} of {name} does not have {}", host.is.name));
+                return Some(format!("the catalog at server {at} of {name} does not have {}", host.identity.name));
             }
         }
         None

@@ -1,0 +1,93 @@
+//! Replication of tokens: the requests of a secondary datacenter's leader, the primary's responses, and which tokens the servers know.
+
+use std::sync::Arc;
+
+use causeway_proto::acl::Token;
+use causeway_proto::command::Command;
+use causeway_proto::member::take_derived;
+use causeway_server::access::acl::copies::are_as_before;
+use causeway_server::feature;
+use causeway_server::store::State;
+
+use super::{Datacenter, MAX_TOKENS, ReadKind, TokenRequest};
+use crate::tokens;
+
+impl Datacenter {
+    /// A request for the tokens of the first datacenter, by a server that leads or believes so.
+    pub(crate) fn token_request(&mut self) -> Option<TokenRequest> {
+        let leader = self.leader()?;
+        let host = &self.hosts[leader];
+        let server = host.server.as_ref()?;
+        // Servers of the first release look up tokens by their secrets only.
+        let derived = take_derived(&host.gossip.members()) && !are_as_before(&server.store.state());
+        let term = server.raft.term();
+        self.request_count += 1;
+        self.token_request =
+            Some(TokenRequest { datacenter: self.number, leader: (leader, term), number: self.request_count, derived });
+        self.token_request.clone()
+    }
+
+    /// Another datacenter requests all tokens.
+    pub(crate) fn request_tokens(&mut self, token_request: TokenRequest) {
+        if let Some(at) = self.leader() {
+            self.begin_read(at, ReadKind::Tokens(token_request));
+            self.drive_raft(at);
+        }
+    }
+
+    /// Lists of tokens that are ready.
+    pub(crate) fn lists(&mut self) -> Vec<(TokenRequest, Vec<Token>)> {
+        std::mem::take(&mut self.lists)
+    }
+
+    /// Handles the response to a request for tokens. It is ignored if the request was not the last one, or its sender no longer leads.
+    pub(crate) fn copy(&mut self, token_request: &TokenRequest, list: Vec<Token>) {
+        let (at, term) = token_request.leader;
+        if self.token_request.as_ref() != Some(token_request) || !self.runs(at) {
+            return;
+        }
+        let Some(server) = self.hosts[at].server.as_ref().filter(|server| server.raft.term() == term) else { return };
+        let state = server.store.state();
+        let has_secrets = state.acl_tokens().any(|token| !token.secret_id.is_empty());
+        assert!(self.was_old || !has_secrets, "a copy of a token in {} has its secret", self.name);
+        for command in tokens::copy(&state, &self.name, token_request.derived, list) {
+            self.write(at, Command { call: None, command: Some(command) });
+        }
+        self.drive_raft(at);
+    }
+
+    /// Tokens whose creation was acknowledged, without deleted ones.
+    pub(crate) fn valid(&self) -> &[u64] {
+        &self.tokens
+    }
+
+    /// One of these tokens that a server here does not know, by the lookup of its release.
+    pub(crate) fn unknown(&self, tokens: &[u64]) -> Option<u64> {
+        let servers = self
+            .hosts
+            .iter()
+            .filter_map(|host| Some((host.identity.supported_level, host.server.as_ref()?.store.state())));
+        let unknown = |(supported_level, state): (u32, Arc<State>)| {
+            let opens = |token: &u64| {
+                if supported_level == feature::FIRST {
+                    tokens::has_secret(&state, *token)
+                } else {
+                    tokens::opens(&state, *token)
+                }
+            };
+            tokens.iter().copied().find(|token| !opens(token))
+        };
+        servers.filter_map(unknown).next()
+    }
+
+    /// The last deleted tokens.
+    pub(crate) fn gone(&self) -> &[u64] {
+        &self.gone[self.gone.len().saturating_sub(MAX_TOKENS)..]
+    }
+
+    /// One of these tokens that is still known here.
+    pub(crate) fn still_open(&self, gone: &[u64]) -> Option<u64> {
+        let states = self.hosts.iter().filter_map(|host| Some(host.server.as_ref()?.store.state()));
+        states.flat_map(|state| gone.iter().copied().filter(move |token| tokens::opens(&state, *token))).next()
+    }
+}
