@@ -473,7 +473,7 @@ fn tokens_hold_behind_a_gateway_that_calls_servers_as_an_agent() {
 }
 
 #[test]
-fn tokens_hold_in_all_sites_but_local_ones_and_unknown_ones_are_refused_with_the_primary_away() {
+fn tokens_hold_in_all_datacenters_but_local_ones_and_unknown_ones_are_refused_with_the_primary_away() {
     let (mut federation, root) = two_sites("acl-sites", "extend-cache");
     let (one, two) = (federation.agent("dc1"), federation.agent("dc2"));
     let rules = "key_prefix \"\" { policy = \"write\" }";

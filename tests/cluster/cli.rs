@@ -212,7 +212,7 @@ fn links_that_are_refused_at_first_are_followed() {
         }
     });
     let follow = format!("causeway changes -follow -http-addr={addr}");
-    let follows = crate::switched_on::Running::start(&dir.0, &dir.0, &follow);
+    let follows = crate::secure_setup::Running::start(&dir.0, &dir.0, &follow);
     causeway_testkit::harness::wait("the link to be shown", SOON, || match follows.log() {
         log if log.contains("link of g to dc2") => Ok(()),
         log => Err(log),

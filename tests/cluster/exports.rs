@@ -39,7 +39,7 @@ fn ports(node: &Node, name: &str) -> Result<Vec<u16>, String> {
 }
 
 #[test]
-fn a_site_sees_what_is_exported_to_it_and_no_more() {
+fn a_datacenter_sees_what_is_exported_to_it_and_no_more() {
     let federation = Federation::start("exports", 3, 1);
     let (hub, child, other) = (federation.agent("dc1"), federation.agent("dc2"), federation.agent("dc3"));
     register(hub, "web", 81);
@@ -215,7 +215,7 @@ fn a_site_sees_what_is_exported_to_it_and_no_more() {
 /// Administration from other datacenters needs an explicit export: gossip keys, servers, snapshots, `exec`. Everything else is open without
 /// exports, as in Consul.
 #[test]
-fn ruling_is_refused_to_other_sites() {
+fn ruling_is_refused_to_other_datacenters() {
     let federation = Federation::start("ruling", 2, 1);
     let (one, two) = (federation.agent("dc1"), federation.agent("dc2"));
     let keys = |node: &Node, of: &str| {

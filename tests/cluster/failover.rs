@@ -12,7 +12,7 @@ use serde_json::json;
 use crate::relay::hub_and_spokes;
 
 #[test]
-fn a_prepared_query_goes_to_the_other_site() {
+fn a_prepared_query_goes_to_the_other_datacenter() {
     let mut federation = Federation::start("failover", 2, 1);
     let (here, there) = (federation.agent("dc1"), federation.agent("dc2"));
     there
@@ -218,7 +218,7 @@ fn plain_names_fall_over_and_come_back() {
 
 /// The datacenter that serves a name is cut off, and the next one takes over. After its return and the hysteresis it serves the name again.
 #[test]
-fn a_site_that_is_cut_off_is_left_and_taken_up_again() {
+fn a_datacenter_that_is_cut_off_is_left_and_taken_up_again() {
     const HYSTERESIS: Duration = Duration::from_secs(1);
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let mut cables = Vec::new();

@@ -60,7 +60,7 @@ fn wait_ports(what: &str, agent: &causeway_testkit::harness::Node, name: &str, w
 
 /// DNS and HTTP find services of both datacenters from both, and follow checks and failed agents.
 #[test]
-fn answers_across_sites_follow_health() {
+fn answers_across_datacenters_follow_health() {
     let mut federation = Federation::start("answers", 2, 1);
     let (one, two, here) = (Backend::start(), Backend::start(), Backend::start());
     one.register(federation.agent("dc2"), "web-1", "web");

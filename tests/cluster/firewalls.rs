@@ -116,7 +116,7 @@ impl Load {
 /// A datacenter that can only dial out joins with a token, serves requests over the connection that it dialled, and stays linked through
 /// lost NAT state, a blackout of 3 s and blocked UDP.
 #[test]
-fn r1_r2_s1_s3_s4_an_outbound_only_site_joins_and_stays_linked() {
+fn an_outbound_only_datacenter_joins_and_stays_linked() {
     let mut federation = Federation::prepare("outbound", 2, 1);
     federation.wait_for_servers();
     let (runtime, dir) = (runtime(), federation.dir.0.clone());
@@ -244,7 +244,7 @@ fn spoke_with(name: &str, runtime: &Runtime, more: impl FnOnce(&mut Value)) -> (
 
 /// UDP is blocked before the first dial. Gateways with a certificate of another datacenter or authority are refused.
 #[test]
-fn r4_x1_udp_blocked_from_the_start_and_impostors() {
+fn datacenters_link_without_udp_and_refuse_impostors() {
     let runtime = runtime();
     let (mut federation, wan) = spoke("blocked", &runtime);
     wan.block_udp(true);
@@ -304,7 +304,7 @@ fn r4_x1_udp_blocked_from_the_start_and_impostors() {
 
 /// One of the remote datacenter's two gateways is killed.
 #[test]
-fn t2_one_of_two_gateways_killed_fails_no_read() {
+fn one_of_two_gateways_killed_fails_no_read() {
     let runtime = runtime();
     let (mut federation, wan) = spoke("two", &runtime);
     // A second gateway of dc1, behind a WAN emulator of its own.

@@ -92,7 +92,7 @@ fn first_site_with(name: &str, more: &Value, root: &str) -> Federation {
 
 /// In a federation with access control, a new datacenter denies by default from the start, and the federation's tokens are valid there.
 #[test]
-fn a_site_joins_a_federation_that_denies() {
+fn a_datacenter_joins_a_federation_that_denies() {
     let root = "5e0b7a52-6d1c-4f0e-9a53-0d7a4b1f2c3d";
     let tokens = json!({ "initial_management": root, "agent": root });
     let rules = json!({ "acl": { "enabled": true, "default_policy": "deny", "token_ttl": "1s", "tokens": tokens } });
@@ -170,7 +170,7 @@ fn a_site_joins_a_federation_that_denies() {
 
 /// The datacenter joins, both sides answer each other's DNS and HTTP queries, and it is listed, removed and readmitted.
 #[test]
-fn a_site_joins_with_one_command() {
+fn a_datacenter_joins_with_one_command() {
     let mut federation = first_site("join");
     let dir = federation.dir.0.clone();
     let out = dir.join("dc2");
@@ -319,7 +319,7 @@ fn a_site_joins_with_one_command() {
 #[test]
 fn a_datacenter_gets_another_gateway_and_new_certificates() {
     use crate::rotate::Site;
-    use crate::switched_on::{Running, ip};
+    use crate::secure_setup::{Running, ip};
 
     let (server, gateway) = (ip(51), ip(52));
     let site = Site::start("join-more", &format!("causeway federation create dc1={server}:8443"));
@@ -392,7 +392,7 @@ fn proxy(at: &str, to: String) -> (SocketAddr, Receiver<String>) {
 #[test]
 fn three_servers_join_through_a_proxy() {
     use crate::rotate::Site;
-    use crate::switched_on::{Running, ip, shell};
+    use crate::secure_setup::{Running, ip, shell};
 
     let (first, hidden, servers) = (ip(61), ip(63), [64, 65, 66].map(ip));
     let site = Site::start("join-proxy", &format!("causeway federation create dc1={first}:8443"));

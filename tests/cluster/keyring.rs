@@ -218,7 +218,7 @@ fn who_does_not_answer_is_named() {
 /// `keyring -rotate` for all datacenters: each gets its own key. While a member is down its datacenter keeps the old key in use; the same
 /// command continues later.
 #[test]
-fn each_site_gets_a_key_of_its_own_and_a_stopped_change_goes_on() {
+fn each_datacenter_gets_a_key_of_its_own_and_a_stopped_change_goes_on() {
     let mut federation = Federation::prepare("rotate", 2, 1);
     let exports = json!([
         {"to": "*", "services": ["*"], "kv": ["*"]},

@@ -379,7 +379,7 @@ fn keys_are_fetched_and_again_when_they_change() {
 }
 
 #[test]
-fn a_method_is_of_its_site_and_a_global_token_is_the_primarys() {
+fn a_method_is_of_its_datacenter_and_a_global_token_is_the_primarys() {
     let (federation, root) = two_sites("login-sites", "extend-cache");
     assert_eq!(root, ROOT);
     let (one, two) = (federation.agent("dc1"), federation.agent("dc2"));

@@ -24,7 +24,7 @@ fn seen(federation: &Federation, trace: &str, what: &[(&str, &str)]) {
 
 /// An HTTP request and a cold DNS query each have one trace ID at the agent, the servers and the gateways of both datacenters. One server logs JSON.
 #[test]
-fn one_trace_id_goes_through_both_sites() {
+fn one_trace_id_goes_through_both_datacenters() {
     let mut federation = Federation::prepare("trace", 2, 1);
     let server = federation.node("dc2-server-1");
     let mut config: Value = serde_json::from_slice(&std::fs::read(server.config_path()).unwrap()).unwrap();

@@ -10,7 +10,7 @@ use causeway_testkit::harness::{Dir, SOON, causeway, wait};
 use hickory_proto::rr::RecordType;
 use serde_json::Value;
 
-use crate::switched_on::{Running, agent, ip, said, shell, told};
+use crate::secure_setup::{Running, agent, ip, said, shell, told};
 
 /// All configuration files below a folder, with their text.
 fn settings(dir: &Path) -> Vec<(PathBuf, String)> {

@@ -223,7 +223,7 @@ fn remote_answers_cost_one_stream_come_in_one_way_and_go_on_through_a_cut() {
 
 /// Takes up to 10 s, the timeout of calls to a frozen datacenter.
 #[test]
-fn a_frozen_site_costs_the_others_nothing() {
+fn a_frozen_datacenter_costs_the_others_nothing() {
     let mut federation = Federation::prepare("frozen", 2, 1);
     for node in &mut federation.nodes {
         node.start_quietly();

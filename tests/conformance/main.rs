@@ -6,14 +6,14 @@
 #![allow(unreachable_pub, reason = "a test is a crate of its own")]
 #![allow(clippy::disallowed_methods, reason = "tests touch the world")]
 
+mod blocking;
 mod cli;
 mod client;
+mod coverage;
 mod differences;
-mod rows;
 mod script;
 mod snapshot;
 mod target;
-mod timing;
 
 use causeway_testkit::subject::Subject;
 use causeway_testkit::{harness, recursor};
@@ -108,7 +108,7 @@ fn agents_and_overviews() {
 #[test]
 fn waiting_and_locks() {
     let subject = Subject::start("timing");
-    timing::run(&subject);
+    blocking::run(&subject);
 }
 
 #[test]

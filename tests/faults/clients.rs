@@ -17,8 +17,8 @@ use crate::check::registers::{self, Answer, Call, Slot, Value};
 use crate::check::search::{OPEN, Op, Time};
 use crate::check::stale::{Index, Sighting};
 use crate::check::watch::WatchResponse;
+use crate::datacenter::Way;
 use crate::http::{self, Client, NoResponse};
-use crate::site::Way;
 
 /// Timeout of a write.
 const PATIENCE: Duration = Duration::from_secs(3);

@@ -15,7 +15,7 @@ use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 use serde_json::json;
 
-use crate::site::{FULL, Knob, READ_ONLY, Site, Way};
+use crate::datacenter::{FULL, Knob, READ_ONLY, Site, Way};
 
 /// Autopilot removes a replaced server after 10 s.
 const TAKEN_IN: Duration = Duration::from_secs(300);

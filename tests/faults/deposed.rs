@@ -9,7 +9,7 @@ use causeway_testkit::harness::{self, SOON, beat, wait};
 use rand::RngExt as _;
 use serde_json::json;
 
-use crate::site::{Site, Way};
+use crate::datacenter::{Site, Way};
 
 /// Clients at the old leader, for each mode.
 const READERS: usize = 4;
@@ -132,7 +132,8 @@ fn round(site: &Site, fault: Fault, number: usize) -> (usize, Vec<String>) {
 #[ignore = "needs root"]
 fn deposed() {
     causeway_testkit::lab::require();
-    let length = std::env::var("LENGTH").ok().and_then(|text| crate::linear::length(&text)).unwrap_or_default();
+    let length =
+        std::env::var("LENGTH").ok().and_then(|text| crate::linearizability::length(&text)).unwrap_or_default();
     let wanted = std::env::var("FAULTS").ok();
     let mut site = Site::prepare("deposed", 3, &json!({}));
     (0..3).for_each(|i| site.start(i));

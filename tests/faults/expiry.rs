@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use causeway_testkit::harness::{self, Federation, Node, SOON, wait};
 use hickory_proto::rr::RecordType;
 
-use crate::site::{Knob, shim};
+use crate::datacenter::{Knob, shim};
 
 const DAYS: i64 = 400 * 24 * 3600 * 1_000_000_000;
 

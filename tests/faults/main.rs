@@ -21,16 +21,16 @@ mod crash;
 #[cfg(target_os = "linux")]
 mod damage;
 #[cfg(target_os = "linux")]
+mod datacenter;
+#[cfg(target_os = "linux")]
 mod deposed;
 #[cfg(target_os = "linux")]
 mod expiry;
 #[cfg(target_os = "linux")]
-mod halfcut;
-#[cfg(target_os = "linux")]
 mod http;
 #[cfg(target_os = "linux")]
-mod linear;
+mod linearizability;
 #[cfg(target_os = "linux")]
-mod site;
+mod log_replay;
 #[cfg(target_os = "linux")]
-mod start;
+mod one_way_partition;

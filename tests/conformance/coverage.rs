@@ -6,7 +6,7 @@ use std::fs;
 use crate::script;
 
 /// Section, row, and texts that must all occur in requests (or their bodies and headers). Snapshots and blocking queries are not in the
-/// list, as they are tested in code ([`crate::snapshot`], [`crate::timing`]); neither is what versions after 1.8.7 added.
+/// list, as they are tested in code ([`crate::snapshot`], [`crate::blocking`]); neither is what versions after 1.8.7 added.
 const ROWS: &[(&str, &str, &[&str])] = &[
     (
         "DNS",

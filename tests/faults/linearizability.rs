@@ -18,7 +18,7 @@ use crate::check::{locks, registers, stale, watch};
 use crate::clients::{
     DELAY, KeyClient, LOCKS, Last, LockId, PAIRS, PairId, Registers, TTL, World, is_own, locker, shown, watcher,
 };
-use crate::site::{FULL, Knob, Site};
+use crate::datacenter::{FULL, Knob, Site};
 
 /// Tolerance for stale reads: a server has to apply what it knows to be committed, and may wait for a processor.
 const GRACE: Duration = Duration::from_millis(1000);

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use causeway_testkit::harness::{self, SOON, wait};
 use serde_json::json;
 
-use crate::site::Site;
+use crate::datacenter::Site;
 
 fn term(site: &Site, i: usize) -> u64 {
     wait("the server's term", SOON, || {
@@ -81,6 +81,6 @@ fn run(length: Duration) {
 #[ignore = "needs root"]
 fn half_cut() {
     causeway_testkit::lab::require();
-    let length = std::env::var("LENGTH").ok().and_then(|text| crate::linear::length(&text));
+    let length = std::env::var("LENGTH").ok().and_then(|text| crate::linearizability::length(&text));
     run(length.unwrap_or(Duration::from_secs(10)));
 }

@@ -7,7 +7,7 @@ use causeway_testkit::harness::{SOON, blink, wait};
 use serde_json::json;
 
 use crate::crash::files;
-use crate::site::Site;
+use crate::datacenter::Site;
 
 /// Clients that write the log.
 const WRITERS: usize = 16;
