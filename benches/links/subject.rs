@@ -58,10 +58,7 @@ impl Subject {
             for n in 2..=gateways {
                 let node = Node::new(&format!("{dc}-gateway-{n}"), dc, Part::Gateway, &federation.dir.0);
                 let mut config = read_config(federation.node(&format!("{dc}-gateway")));
-                config["node_name"] = json!(node.name);
-                config["data_dir"] = json!(node.dir.join("data"));
-                config["ports"] =
-                    json!({"serf_lan": node.serf, "http": node.http, "dns": node.dns, "server": node.rpc});
+                node.set_identity(&mut config);
                 config["retry_join"] =
                     json!([format!("127.0.0.1:{}", federation.node(&format!("{dc}-server-1")).serf)]);
                 config["gateway"]["lan_port"] = json!(node.lan);

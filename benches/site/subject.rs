@@ -20,12 +20,9 @@ impl Site {
         let mut federation = Federation::prepare(name, 1, 3);
         for n in 2..=agents {
             let node = Node::new(&format!("dc1-agent-{n}"), "dc1", Part::Agent, &federation.dir.0);
-            let like: serde_json::Value =
-                serde_json::from_slice(&std::fs::read(federation.agent("dc1").config_path()).unwrap()).unwrap();
+            let like: serde_json::Value = federation.agent("dc1").config();
             let mut config = like;
-            config["node_name"] = json!(node.name);
-            config["data_dir"] = json!(node.dir.join("data"));
-            config["ports"] = json!({"serf_lan": node.serf, "http": node.http, "dns": node.dns, "server": node.rpc});
+            node.set_identity(&mut config);
             node.write_config(&config);
             federation.nodes.push(node);
         }

@@ -52,9 +52,7 @@ fn register(agent: &Node, body: &Value) {
 
 /// Changes an option by a reload.
 fn reconfigure(agent: &Node, key: &str, value: Value) {
-    let mut config: Value = serde_json::from_slice(&fs::read(agent.config_path()).unwrap()).unwrap();
-    config[key] = value;
-    agent.write_config(&config);
+    agent.edit_config(|config| config[key] = value);
     assert_eq!(agent.put("/v1/agent/reload", "").code, 200);
 }
 

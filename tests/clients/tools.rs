@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use causeway_testkit::harness::wait;
+use causeway_testkit::harness::{printed, wait};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 
 /// Fails a test that was asked for, since something that it needs is missing.
@@ -107,5 +107,5 @@ pub fn run(what: &str, command: Command, dir: &Path, within: Duration) -> String
 /// Output of a short command, whatever its exit code.
 pub fn output(program: &Path, args: impl IntoIterator<Item = impl AsRef<OsStr>>) -> String {
     let out = Command::new(program).args(args).stdin(Stdio::null()).output().unwrap();
-    String::from_utf8_lossy(&out.stdout).into_owned() + &String::from_utf8_lossy(&out.stderr)
+    printed(&out)
 }

@@ -2,7 +2,6 @@
 //! by HTTP, DNS, blocking queries and views, in all datacenters, and only as long as the policies do.
 
 use std::collections::BTreeSet;
-use std::fs;
 
 use causeway_testkit::harness::{Federation, Node, Part, SOON, http, wait};
 use hickory_proto::op::ResponseCode;
@@ -20,14 +19,8 @@ pub(super) fn lacks(answer: &http::Answer, permission: &str, of: &str) -> bool {
         && text.contains(&format!(" lacks permission '{permission}'{on}"))
 }
 
-pub(super) fn ask(node: &Node, method: &str, path: &str, token: &str, body: &str) -> http::Answer {
-    let headers = [("X-Consul-Token", token)];
-    let headers = if token.is_empty() { &headers[..0] } else { &headers[..] };
-    http::request_with(node.http, method, path, headers, body.as_bytes())
-}
-
 pub(super) fn get(node: &Node, path: &str, token: &str) -> http::Answer {
-    ask(node, "GET", path, token, "")
+    node.request("GET", path, token, "")
 }
 
 pub(super) fn said(answer: &http::Answer) -> (u16, String) {
@@ -42,19 +35,19 @@ pub(super) fn text(value: &Value, key: &str) -> String {
 pub(super) fn token(node: &Node, root: &str, name: &str, rules: &str, more: &Value) -> (String, String) {
     let policy = json!({ "Name": name, "Rules": rules }).to_string();
     wait("the policy to be made", SOON, || {
-        let made = ask(node, "PUT", "/v1/acl/policy", root, &policy);
+        let made = node.request("PUT", "/v1/acl/policy", root, &policy);
         // The response to an earlier attempt may have been lost.
         if made.code == 200 || made.text().contains("already exists") { Ok(()) } else { Err(made.text()) }
     });
     let mut body = json!({ "Description": name, "Policies": [{ "Name": name }] });
     body.as_object_mut().unwrap().extend(more.as_object().cloned().unwrap_or_default());
     // A local token is created where the policy may not have been replicated yet.
-    let made = wait("the policy", SOON, || ask(node, "PUT", "/v1/acl/token", root, &body.to_string()).json());
+    let made = wait("the policy", SOON, || node.request("PUT", "/v1/acl/token", root, &body.to_string()).json());
     (text(&made, "AccessorID"), text(&made, "SecretID"))
 }
 
 pub(super) fn bootstrap(node: &Node) -> String {
-    wait("the bootstrap", SOON, || Ok(text(&ask(node, "PUT", "/v1/acl/bootstrap", "", "").json()?, "SecretID")))
+    wait("the bootstrap", SOON, || Ok(text(&node.request("PUT", "/v1/acl/bootstrap", "", "").json()?, "SecretID")))
 }
 
 /// Waits until all nodes of a datacenter are in its catalog.
@@ -163,15 +156,15 @@ fn who_is_not_known_gets_nothing_and_who_is_gets_what_the_rules_say() {
     // Installers may choose the first token.
     let own = "cccccccc-1111-1111-1111-111111111111";
     let root = wait("the bootstrap", SOON, || {
-        let refused = ask(server, "PUT", "/v1/acl/bootstrap", "", r#"{"BootstrapSecret": "short"}"#);
+        let refused = server.request("PUT", "/v1/acl/bootstrap", "", r#"{"BootstrapSecret": "short"}"#);
         assert_ne!(refused.code, 200, "{}", refused.text());
         let body = json!({ "BootstrapSecret": own }).to_string();
-        Ok(text(&ask(server, "PUT", "/v1/acl/bootstrap", "", &body).json()?, "SecretID"))
+        Ok(text(&server.request("PUT", "/v1/acl/bootstrap", "", &body).json()?, "SecretID"))
     });
     assert_eq!(root, own);
     // An installer that runs again sends the same secret.
     let [_, again] = [json!({ "BootstrapSecret": own }).to_string(), String::new()].map(|body| {
-        let again = ask(server, "PUT", "/v1/acl/bootstrap", "", &body);
+        let again = server.request("PUT", "/v1/acl/bootstrap", "", &body);
         assert!(
             again.code == 403
                 && again.text().starts_with("Permission denied: ACL bootstrap no longer allowed (reset index: "),
@@ -190,7 +183,7 @@ fn who_is_not_known_gets_nothing_and_who_is_gets_what_the_rules_say() {
     let index = again.text().trim_end_matches(')').rsplit(' ').next().unwrap_or_default().to_owned();
     let reset = server.dir.join("data/acl-bootstrap-reset");
     std::fs::write(&reset, index).unwrap();
-    let anew = ask(server, "PUT", "/v1/acl/bootstrap", "", "");
+    let anew = server.request("PUT", "/v1/acl/bootstrap", "", "");
     assert!(anew.code == 200 && !reset.exists(), "{}", anew.text());
 
     federation.agent("dc1").serves(&root);
@@ -198,7 +191,7 @@ fn who_is_not_known_gets_nothing_and_who_is_gets_what_the_rules_say() {
     for (at, (method, path)) in PATHS.iter().enumerate() {
         for (node, who) in [(server, "server"), (federation.agent("dc1"), "agent")] {
             let made_up = format!("9f2b7c1e-0000-4000-8000-{at:012}{}", &who[..1]);
-            let answer = ask(node, method, path, &made_up, "{}");
+            let answer = node.request(method, path, &made_up, "{}");
             assert_eq!(said(&answer), (403, "ACL not found".into()), "{method} {path} at the {who}");
         }
     }
@@ -222,7 +215,7 @@ fn who_is_not_known_gets_nothing_and_who_is_gets_what_the_rules_say() {
         ("GET", "/v1/snapshot", "acl:write"),
         ("GET", "/v1/operator/raft/configuration", "operator:read"),
     ] {
-        let refused = ask(server, method, path, "", "x");
+        let refused = server.request(method, path, "", "x");
         assert!(lacks(&refused, permission, "") && refused.text().contains("anonymous token"), "{}", refused.text());
     }
     // Other spellings of a path do not bypass the check.
@@ -243,8 +236,8 @@ fn who_is_not_known_gets_nothing_and_who_is_gets_what_the_rules_say() {
         }
     });
     let body = json!({ "Token": agents }).to_string();
-    assert!(lacks(&ask(agent, "PUT", "/v1/agent/token/agent", &agents, &body), "agent:write", name));
-    wait("the agent's token", SOON, || ask(agent, "PUT", "/v1/agent/token/agent", &root, &body).ok());
+    assert!(lacks(&agent.request("PUT", "/v1/agent/token/agent", &agents, &body), "agent:write", name));
+    wait("the agent's token", SOON, || agent.request("PUT", "/v1/agent/token/agent", &root, &body).ok());
     wait("what the agent says of its node in the catalog", SOON, || {
         let node = get(server, &format!("/v1/catalog/node/{name}"), &root).json()?;
         if node["Node"]["Meta"]["rack"] == "7" { Ok(()) } else { Err(node.to_string()) }
@@ -261,14 +254,14 @@ fn who_is_not_known_gets_nothing_and_who_is_gets_what_the_rules_say() {
     let register = |name: &str, id: &str, token: &str| {
         // The token of the request becomes that of the service.
         let body = json!({ "Name": name, "ID": id, "Port": 80, "Address": "127.0.0.1" });
-        ask(agent, "PUT", "/v1/agent/service/register", token, &body.to_string())
+        agent.request("PUT", "/v1/agent/service/register", token, &body.to_string())
     };
     assert_eq!(register("web", "w", &web).code, 200);
     assert!(lacks(&register("db", "d", &web), "service:write", "db"));
     assert_eq!(register("db", "d", &root).code, 200);
     assert!(lacks(&register("web", "d", &web), "service:write", "db"), "another service's ID");
     let deregister =
-        |id: &str, token: &str| ask(agent, "PUT", &format!("/v1/agent/service/deregister/{id}"), token, "");
+        |id: &str, token: &str| agent.request("PUT", &format!("/v1/agent/service/deregister/{id}"), token, "");
     assert!(lacks(&deregister("d", &web), "service:write", "db"));
     wait("both services", SOON, || {
         let all = get(server, "/v1/catalog/services", &root).json()?;
@@ -307,7 +300,7 @@ fn who_is_not_known_gets_nothing_and_who_is_gets_what_the_rules_say() {
     // A templated policy applies, and is returned as it was written.
     let templated = json!([{ "TemplateName": "builtin/service", "TemplateVariables": { "Name": "web" } }]);
     let body = json!({ "TemplatedPolicies": templated }).to_string();
-    let made = ask(server, "PUT", "/v1/acl/token", &root, &body).json().unwrap();
+    let made = server.request("PUT", "/v1/acl/token", &root, &body).json().unwrap();
     assert_eq!(made["TemplatedPolicies"], templated, "{made}");
     let secret = text(&made, "SecretID");
     assert_eq!(get(agent, "/v1/agent/service/d", &secret).code, 200);
@@ -315,37 +308,37 @@ fn who_is_not_known_gets_nothing_and_who_is_gets_what_the_rules_say() {
 
     // Keys.
     for key in ["pub/a", "web/a", "top/secret"] {
-        ask(server, "PUT", &format!("/v1/kv/{key}"), &root, "v").ok().unwrap();
+        server.request("PUT", &format!("/v1/kv/{key}"), &root, "v").ok().unwrap();
     }
     assert_eq!(get(agent, "/v1/kv/pub/a?raw", &reader).text(), "v");
     assert_eq!(get(server, "/v1/kv/pub/a?raw", &reader).text(), "v");
     for node in [agent, server] {
         assert!(lacks(&get(node, "/v1/kv/top/secret", &reader), "key:read", "top/secret"));
-        assert!(lacks(&ask(node, "PUT", "/v1/kv/pub/a", &reader, "w"), "key:write", "pub/a"));
+        assert!(lacks(&node.request("PUT", "/v1/kv/pub/a", &reader, "w"), "key:write", "pub/a"));
         let keys = get(node, "/v1/kv/?keys", &reader);
         assert_eq!(
             (keys.text().as_str(), keys.header("x-consul-results-filtered-by-acls")),
             ("[\"pub/a\"]", Some("true"))
         );
         let txn = r#"[{"KV":{"Verb":"set","Key":"web/a","Value":"dg=="}},{"KV":{"Verb":"set","Key":"top/secret","Value":"dg=="}}]"#;
-        let answer = ask(node, "PUT", "/v1/txn", &web, txn);
+        let answer = node.request("PUT", "/v1/txn", &web, txn);
         assert_eq!(
             (answer.code, answer.text().contains(r#"{"OpIndex":1,"What":"Permission denied: "#)),
             (409, true),
             "{}",
             answer.text()
         );
-        assert_eq!(ask(node, "DELETE", "/v1/kv/web/?recurse", &reader, "").code, 403);
-        assert_eq!(ask(node, "DELETE", "/v1/kv/?recurse", &web, "").code, 403);
+        assert_eq!(node.request("DELETE", "/v1/kv/web/?recurse", &reader, "").code, 403);
+        assert_eq!(node.request("DELETE", "/v1/kv/?recurse", &web, "").code, 403);
     }
-    assert_eq!(ask(agent, "PUT", "/v1/event/fire/other", &reader, "").code, 403);
-    assert_eq!(ask(agent, "PUT", "/v1/event/fire/ok", &reader, "").code, 200);
+    assert_eq!(agent.request("PUT", "/v1/event/fire/other", &reader, "").code, 403);
+    assert_eq!(agent.request("PUT", "/v1/event/fire/ok", &reader, "").code, 200);
     assert_eq!(get(agent, "/v1/event/list", &web).text(), "[]");
     // Remote execution and the keyring are denied as well.
-    assert_eq!(ask(agent, "PUT", "/v1/event/fire/_rexec", &reader, "{}").code, 403);
-    assert_eq!(ask(agent, "PUT", "/v1/event/fire/_rexec?dc=dc1", &reader, "{}").code, 403);
+    assert_eq!(agent.request("PUT", "/v1/event/fire/_rexec", &reader, "{}").code, 403);
+    assert_eq!(agent.request("PUT", "/v1/event/fire/_rexec?dc=dc1", &reader, "{}").code, 403);
     for method in ["GET", "POST", "PUT", "DELETE"] {
-        let keys = ask(agent, method, "/v1/operator/keyring", &reader, "{\"Key\":\"MTIzNDU2Nzg5MDEyMzQ1Ng==\"}");
+        let keys = agent.request(method, "/v1/operator/keyring", &reader, "{\"Key\":\"MTIzNDU2Nzg5MDEyMzQ1Ng==\"}");
         assert!(keys.code == 500 && keys.text().contains("keyring denied"), "{method}: {}", keys.text());
     }
 
@@ -356,7 +349,7 @@ fn who_is_not_known_gets_nothing_and_who_is_gets_what_the_rules_say() {
     };
     assert_eq!(dig("web.service.consul"), (ResponseCode::NXDomain, 0));
     let body = json!({ "Token": reader }).to_string();
-    ask(agent, "PUT", "/v1/agent/token/default", &root, &body).ok().unwrap();
+    agent.request("PUT", "/v1/agent/token/default", &root, &body).ok().unwrap();
     wait("web by DNS", SOON, || match dig("web.service.consul") {
         (ResponseCode::NoError, 1) => Ok(()),
         other => Err(format!("{other:?}")),
@@ -372,7 +365,7 @@ fn who_is_not_known_gets_nothing_and_who_is_gets_what_the_rules_say() {
     wait("the blocked read", SOON, || {
         if server.calls("Kv/Get") > before { Ok(()) } else { Err("not seen in the log".into()) }
     });
-    assert_eq!(ask(server, "DELETE", &format!("/v1/acl/token/{reader_id}"), &root, "").text(), "true");
+    assert_eq!(server.request("DELETE", &format!("/v1/acl/token/{reader_id}"), &root, "").text(), "true");
     assert_eq!(said(&blocked.join().unwrap()), (403, "ACL not found".into()));
     for node in [server, agent] {
         wait("the end of the token", SOON, || match get(node, "/v1/kv/pub/a", &reader) {
@@ -416,12 +409,12 @@ fn a_token_that_is_deleted_at_the_primary_ends_where_it_was_asked_of() {
     });
     for _ in 0..10 {
         let body = json!({ "Policies": [{ "Name": "writes" }] }).to_string();
-        let made = ask(one, "PUT", "/v1/acl/token", &root, &body).json().unwrap();
+        let made = one.request("PUT", "/v1/acl/token", &root, &body).json().unwrap();
         let (id, secret) = (text(&made, "AccessorID"), text(&made, "SecretID"));
         // At once, so that the token is often not replicated yet. Resolving it at the primary may time out.
-        wait("the token to hold at dc2", SOON, || ask(two, "PUT", "/v1/kv/a", &secret, "1").ok());
+        wait("the token to hold at dc2", SOON, || two.request("PUT", "/v1/kv/a", &secret, "1").ok());
         wait("the copy", SOON, || get(two, &format!("/v1/acl/token/{id}"), &root).ok().map(drop));
-        assert_eq!(ask(one, "DELETE", &format!("/v1/acl/token/{id}"), &root, "").text(), "true");
+        assert_eq!(one.request("DELETE", &format!("/v1/acl/token/{id}"), &root, "").text(), "true");
         wait("its end at dc2", SOON, || match get(two, "/v1/kv/a", &secret).code {
             403 => Ok(()),
             code => Err(code.to_string()),
@@ -461,14 +454,14 @@ fn tokens_hold_behind_a_gateway_that_calls_servers_as_an_agent() {
     let file = |kind: &str| federation.dir.0.join(format!("certs/dc2-{kind}-consul-0.pem"));
     let key = |kind: &str| federation.dir.0.join(format!("certs/dc2-{kind}-consul-0-key.pem"));
     let gateway = federation.node("dc2-gateway");
-    let mut config: Value = serde_json::from_slice(&fs::read(gateway.config_path()).unwrap()).unwrap();
+    let mut config = gateway.config();
     (config["cert_file"], config["key_file"]) = (json!(file("client")), json!(key("client")));
     (config["gateway"]["cert_file"], config["gateway"]["key_file"]) = (json!(file("gateway")), json!(key("gateway")));
     gateway.write_config(&config);
     federation.node_mut("dc2-gateway").kill();
     federation.node_mut("dc2-gateway").start();
     let agent = federation.agent("dc1");
-    wait("a write there", SOON, || ask(agent, "PUT", "/v1/kv/a?dc=dc2", &root, "1").ok());
+    wait("a write there", SOON, || agent.request("PUT", "/v1/kv/a?dc=dc2", &root, "1").ok());
     assert_eq!(get(agent, "/v1/kv/a?dc=dc2&raw", &root).text(), "1");
 }
 
@@ -486,7 +479,7 @@ fn tokens_hold_in_all_datacenters_but_local_ones_and_unknown_ones_are_refused_wi
         for (node, secret) in
             [(one, &everywhere), (two, &everywhere), (one, &there), (two, &there), (two, &own), (one, &local)]
         {
-            ask(node, "PUT", "/v1/kv/a", secret, "1").ok()?;
+            node.request("PUT", "/v1/kv/a", secret, "1").ok()?;
         }
         Ok(())
     });
@@ -521,7 +514,7 @@ fn tokens_hold_in_all_datacenters_but_local_ones_and_unknown_ones_are_refused_wi
     let server = federation.nodes.iter().find(|n| n.dc == "dc2" && n.part == Part::Server).unwrap();
     assert_eq!(said(&get(server, "/v1/kv/a", "7d1c9f00-0000-4000-8000-00000000000a")), (403, "ACL not found".into()));
     assert_eq!(
-        said(&ask(server, "PUT", "/v1/kv/a", "7d1c9f00-0000-4000-8000-00000000000b", "evil")),
+        said(&server.request("PUT", "/v1/kv/a", "7d1c9f00-0000-4000-8000-00000000000b", "evil")),
         (403, "ACL not found".into())
     );
     assert_eq!(said(&get(two, "/v1/kv/a", "7d1c9f00-0000-4000-8000-00000000000c")), (403, "ACL not found".into()));
@@ -530,10 +523,10 @@ fn tokens_hold_in_all_datacenters_but_local_ones_and_unknown_ones_are_refused_wi
         (403, "ACL not found".into())
     );
     assert_eq!(get(two, "/v1/kv/a?raw", &everywhere).text(), "1");
-    ask(two, "PUT", "/v1/kv/b", &own, "2").ok().unwrap();
+    two.request("PUT", "/v1/kv/b", &own, "2").ok().unwrap();
     // Without the primary, only local tokens can be created.
     let body = json!({ "Description": "late" }).to_string();
-    assert_ne!(ask(two, "PUT", "/v1/acl/token", &root, &body).code, 200);
+    assert_ne!(two.request("PUT", "/v1/acl/token", &root, &body).code, 200);
     let body = json!({ "Description": "late", "Local": true }).to_string();
-    assert_eq!(ask(two, "PUT", "/v1/acl/token", &root, &body).code, 200);
+    assert_eq!(two.request("PUT", "/v1/acl/token", &root, &body).code, 200);
 }

@@ -20,7 +20,7 @@ use http_body_util::{BodyExt, Full};
 use serde_json::{Value, json};
 use tonic::body::Body;
 
-use super::acl::{ask, bootstrap, get, said, text, token};
+use super::acl::{bootstrap, get, said, text, token};
 
 /// An existing key.
 const KEY: &str = "top/secret";
@@ -182,7 +182,7 @@ fn every_endpoint_denies_all_alike_who_have_no_right() {
     let (federation, root) = site_at("warn", "gates-http", &json!({}));
     let server = federation.node("dc1-server-1");
     let agent = federation.agent("dc1");
-    ask(server, "PUT", &format!("/v1/kv/{KEY}"), &root, "v").ok().unwrap();
+    server.request("PUT", &format!("/v1/kv/{KEY}"), &root, "v").ok().unwrap();
     // Expires soon; Consul's minimum.
     let began = Instant::now();
     let (_, brief) =
@@ -191,14 +191,14 @@ fn every_endpoint_denies_all_alike_who_have_no_right() {
     // Objects that could be revealed.
     for node in [server, agent] {
         let service = json!({ "Name": "db", "Port": 1, "Token": root, "Check": { "CheckID": "c", "TTL": "90s" } });
-        ask(node, "PUT", "/v1/agent/service/register", &root, &service.to_string()).ok().unwrap();
+        node.request("PUT", "/v1/agent/service/register", &root, &service.to_string()).ok().unwrap();
     }
     let query = r#"{"Name":"secret-query","Service":{"Service":"db"}}"#;
-    let query = text(&ask(server, "POST", "/v1/query", &root, query).json().unwrap(), "ID");
-    ask(server, "PUT", "/v1/config", &root, r#"{"Kind":"service-resolver","Name":"db"}"#).ok().unwrap();
+    let query = text(&server.request("POST", "/v1/query", &root, query).json().unwrap(), "ID");
+    server.request("PUT", "/v1/config", &root, r#"{"Kind":"service-resolver","Name":"db"}"#).ok().unwrap();
     // Sessions need a node that the leader has marked as passing.
     let session = wait("a session", SOON, || {
-        ask(server, "PUT", "/v1/session/create", &root, r#"{"Node":"dc1-server-1"}"#).json()
+        server.request("PUT", "/v1/session/create", &root, r#"{"Node":"dc1-server-1"}"#).json()
     });
     let session = text(&session, "ID");
     wait("the service in the catalog", SOON, || {
@@ -213,7 +213,7 @@ fn every_endpoint_denies_all_alike_who_have_no_right() {
     let all_alike = |of: &str, tokens: &dyn Fn(usize) -> String| {
         for (at, (method, path, body)) in endpoints.iter().enumerate() {
             for node in [server, agent] {
-                let answer = ask(node, method, path, &tokens(at), body);
+                let answer = node.request(method, path, &tokens(at), body);
                 if OPEN.contains(&path.as_str()) {
                     assert_eq!(answer.code, 200, "{of}: {method} {path}");
                 } else {
@@ -228,7 +228,7 @@ fn every_endpoint_denies_all_alike_who_have_no_right() {
     let mut wrong = Vec::new();
     for (method, path, body) in &endpoints {
         for (node, path) in [(server, path.clone()), (agent, path.clone()), (server, real(path)), (agent, real(path))] {
-            let answer = ask(node, method, &path, "", body);
+            let answer = node.request(method, &path, "", body);
             let denied = is_denied(&answer);
             let keyring = path.starts_with("/v1/operator/keyring") && answer.text().contains("keyring denied");
             let nothing = method == "GET" && answer.code == 200 && is_empty(&answer);
@@ -265,7 +265,7 @@ fn every_endpoint_denies_all_alike_who_have_no_right() {
         for node in [server, agent] {
             // Existing objects, at their current paths.
             let path = real(path);
-            let answer = ask(node, method, &path, &reader, body);
+            let answer = node.request(method, &path, &reader, body);
             let denied = is_denied(&answer);
             let keyring = path.starts_with("/v1/operator/keyring") && answer.text().contains("keyring denied");
             let absent = answer.code == 404 || is_of_nobody(&path, &answer);
@@ -280,9 +280,9 @@ fn every_endpoint_denies_all_alike_who_have_no_right() {
     assert_eq!(before, [seen(server), seen(agent)], "a reader changed something");
     // Remote execution, by its event or by its keys, is denied as well.
     for name in ["_rexec", "deploy"] {
-        assert_eq!(ask(agent, "PUT", &format!("/v1/event/fire/{name}"), &reader, "{}").code, 403);
+        assert_eq!(agent.request("PUT", &format!("/v1/event/fire/{name}"), &reader, "{}").code, 403);
     }
-    assert_eq!(ask(agent, "PUT", "/v1/kv/_rexec/s/job", &reader, "{}").code, 403);
+    assert_eq!(agent.request("PUT", "/v1/kv/_rexec/s/job", &reader, "{}").code, 403);
     let exec = Command::new(causeway())
         .args(["exec", "-http-addr", &format!("127.0.0.1:{}", agent.http), "-token", &reader, "-wait", "1s", "id"])
         .output()
@@ -328,7 +328,7 @@ fn no_trick_of_paths_headers_or_keys_leads_around_the_gate() {
     let server = federation.node("dc1-server-1");
     let agent = federation.agent("dc1");
     for key in [KEY, "pub/a", "web/a"] {
-        ask(server, "PUT", &format!("/v1/kv/{key}"), &root, "the-value").ok().unwrap();
+        server.request("PUT", &format!("/v1/kv/{key}"), &root, "the-value").ok().unwrap();
     }
     let rules = "key_prefix \"pub/\" { policy = \"read\" } key_prefix \"web/\" { policy = \"write\" }";
     let (_, some) = token(server, &root, "some", rules, &json!({}));
@@ -368,7 +368,7 @@ fn no_trick_of_paths_headers_or_keys_leads_around_the_gate() {
         for (family, rest) in [("kv", KEY), ("agent", "self"), ("acl", "tokens"), ("operator", "raft/configuration")] {
             for path in spellings(family, rest) {
                 for secret in ["", some.as_str()] {
-                    let answer = ask(node, "GET", &path, secret, "");
+                    let answer = node.request("GET", &path, secret, "");
                     let closed = matches!(answer.code, 0 | 400 | 403 | 404);
                     assert!(closed, "{path} by {secret:?}: {} {}", answer.code, answer.text());
                     for what in ["the-value", "dGhlLXZhbHVl", "\"AccessorID\"", "DebugConfig", "Voter"] {
@@ -431,11 +431,11 @@ fn no_trick_of_paths_headers_or_keys_leads_around_the_gate() {
             let own = answer.code == 200 && key.starts_with("web/") && answer.text() == "evil";
             assert!(own || matches!(answer.code, 400 | 403 | 404), "{key}: {}", answer.code);
             assert!(!answer.text().contains("the-value"), "{key}: {}", answer.text());
-            ask(node, "PUT", &format!("/v1/kv/{key}"), &some, "evil");
-            ask(node, "DELETE", &format!("/v1/kv/{key}"), &some, "");
+            node.request("PUT", &format!("/v1/kv/{key}"), &some, "evil");
+            node.request("DELETE", &format!("/v1/kv/{key}"), &some, "");
             // Nor do parameters change the operation's target.
             for param in ["cas=0", "acquire=x", "release=x", "flags=1", "keys", "recurse", "separator=/"] {
-                ask(node, "PUT", &format!("/v1/kv/{key}?{param}"), &some, "evil");
+                node.request("PUT", &format!("/v1/kv/{key}?{param}"), &some, "evil");
             }
         }
         for key in
@@ -444,18 +444,18 @@ fn no_trick_of_paths_headers_or_keys_leads_around_the_gate() {
             let ops = ["set", "cas", "lock", "delete", "delete-tree", "delete-cas", "unlock"];
             for verb in ops {
                 let body = format!(r#"[{{"KV":{{"Verb":"{verb}","Key":"{key}","Value":"ZXZpbA==","Session":"x"}}}}]"#);
-                let answer = ask(node, "PUT", "/v1/txn", &some, &body);
+                let answer = node.request("PUT", "/v1/txn", &some, &body);
                 assert_ne!(answer.code, 200, "{verb} {key}: {}", answer.text());
             }
         }
         for key in [KEY, "pub/a", "web/a"] {
             assert_eq!(get(node, &format!("/v1/kv/{key}?raw"), &root).text(), "the-value", "{key} was changed");
         }
-        assert_eq!(ask(node, "DELETE", "/v1/kv/web?recurse", &some, "").code, 403, "more than the prefix");
+        assert_eq!(node.request("DELETE", "/v1/kv/web?recurse", &some, "").code, 403, "more than the prefix");
         // Names with line breaks do not forge log lines.
         for name in ["db\\n1999-01-01T00:00:00Z forged", "db\\r\\nforged"] {
             let body = format!(r#"{{"Name":"{name}","Check":{{"TTL":"1s"}}}}"#);
-            ask(node, "PUT", "/v1/agent/service/register", &root, &body);
+            node.request("PUT", "/v1/agent/service/register", &root, &body);
         }
         let log = node.log();
         let forged = log.lines().find(|line| !line.starts_with("20"));

@@ -24,9 +24,9 @@ use causeway_proto::status::LeaderRequest;
 use causeway_proto::status::status_client::StatusClient;
 use causeway_rpc::dial::Dialer;
 use causeway_rpc::serve::{Limits, Tls, serve};
-use causeway_testkit::harness::{Federation, Node, Part, SOON, causeway, wait};
+use causeway_testkit::harness::{Federation, Node, Part, SOON, causeway, wait, wait_for_log};
 use hickory_proto::rr::RecordType;
-use serde_json::{Value, json};
+use serde_json::json;
 
 fn prepare(name: &str, life: &str) -> Federation {
     let federation = Federation::prepare(name, 1, 2);
@@ -166,8 +166,7 @@ async fn an_agent_is_given_a_certificate_and_nobody_anything_else() {
     }
     standing.abort();
     let dir = causeway_testkit::harness::Dir::new("auto-encrypt-server");
-    let mut config: Value =
-        serde_json::from_slice(&fs::read(federation.node("dc1-server-2").config_path()).unwrap()).unwrap();
+    let mut config = federation.node("dc1-server-2").config();
     config["data_dir"] = json!(dir.0);
     config["cert_file"] = json!(file);
     config["key_file"] = json!(file);
@@ -227,9 +226,6 @@ fn servers_that_make_none_are_named() {
         node.start();
     }
     let agent = federation.agent("dc1");
-    wait("the advice", SOON, || match agent.log() {
-        log if log.contains("set auto_encrypt.allow_tls on the servers") => Ok(()),
-        log => Err(log.lines().last().unwrap_or_default().to_owned()),
-    });
+    wait_for_log("set auto_encrypt.allow_tls on the servers", || agent.log());
     assert!(!kept(agent).exists());
 }

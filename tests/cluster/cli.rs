@@ -6,7 +6,7 @@ use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use causeway_testkit::harness::{Dir, Federation, Node, SOON, causeway};
+use causeway_testkit::harness::{Dir, Federation, Node, SOON, causeway, wait_for_log};
 use serde_json::json;
 
 #[derive(Debug, PartialEq, Eq)]
@@ -213,8 +213,5 @@ fn links_that_are_refused_at_first_are_followed() {
     });
     let follow = format!("causeway changes -follow -http-addr={addr}");
     let follows = crate::secure_setup::Running::start(&dir.0, &dir.0, &follow);
-    causeway_testkit::harness::wait("the link to be shown", SOON, || match follows.log() {
-        log if log.contains("link of g to dc2") => Ok(()),
-        log => Err(log),
-    });
+    wait_for_log("link of g to dc2", || follows.log());
 }

@@ -3,7 +3,7 @@
 
 use causeway_testkit::harness::{Federation, Node, SOON, http, wait};
 use hickory_proto::rr::RecordType;
-use serde_json::{Value, json};
+use serde_json::json;
 
 fn srv(at: &Node, name: &str, answers: usize) {
     wait(&format!("{answers} answers for {name}"), SOON, || {
@@ -18,7 +18,7 @@ fn is_a_member(name: &str, consul: Option<&str>) {
     let api = federation.node("dc2-server-1").http;
     federation.configure(|node| match node.name.as_str() {
         "dc2-gateway" => {
-            let config: Value = serde_json::from_slice(&std::fs::read(node.config_path()).unwrap()).unwrap();
+            let config = node.config();
             let mut gateway = config["gateway"].clone();
             gateway["consul"] = format!("http://127.0.0.1:{api}").into();
             gateway["consul_services"] = json!(["db.service.dc1"]);

@@ -2,7 +2,6 @@
 //! restart. Datacenters get theirs from the round trips of their gateways.
 
 use std::net::{IpAddr, UdpSocket};
-use std::process::Command;
 use std::str::FromStr;
 
 use causeway_testkit::harness::{self, Federation, Node, Part, SOON, wait};
@@ -10,12 +9,6 @@ use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode}
 use hickory_proto::rr::rdata::opt::{ClientSubnet, EdnsCode, EdnsOption};
 use hickory_proto::rr::{Name, RData, RecordType};
 use serde_json::{Value, json};
-
-fn cli(node: &Node, args: &str) -> (Option<i32>, String) {
-    let addr = format!("-http-addr=127.0.0.1:{}", node.http);
-    let out = Command::new(harness::causeway()).args(args.split(' ')).arg(addr).output().unwrap();
-    (out.status.code(), String::from_utf8_lossy(&out.stdout).into_owned() + &String::from_utf8_lossy(&out.stderr))
-}
 
 fn list(value: &Value) -> &[Value] {
     value.as_array().map_or(&[], Vec::as_slice)
@@ -173,18 +166,18 @@ fn what_is_near_comes_first() {
 
     // The command.
     let text = "Estimated x1 <-> x2 rtt: 400002.000 ms (using LAN coordinates)\n";
-    assert_eq!(cli(agent, "rtt x1 x2"), (Some(0), text.to_owned()));
-    assert_eq!(cli(agent, "rtt x3"), (Some(1), "Could not find a coordinate for node \"x3\"\n".to_owned()));
-    let (code, text) = cli(agent, "rtt x1");
+    assert_eq!(agent.cli_line("rtt x1 x2"), (Some(0), text.to_owned()));
+    assert_eq!(agent.cli_line("rtt x3"), (Some(1), "Could not find a coordinate for node \"x3\"\n".to_owned()));
+    let (code, text) = agent.cli_line("rtt x1");
     let ms = text
         .strip_prefix("Estimated x1 <-> dc1-agent rtt: ")
         .and_then(|rest| rest.split(' ').next()?.parse::<f64>().ok());
     assert!(code == Some(0) && ms.is_some_and(|ms| (80_000.0..120_000.0).contains(&ms)), "{text}");
-    assert_eq!(cli(agent, "rtt a b c").0, Some(1));
+    assert_eq!(agent.cli_line("rtt a b c").0, Some(1));
 
     // Between datacenters: measured by the gateways.
     wait("a round trip between the sites", SOON, || {
-        let (code, text) = cli(agent, "rtt -wan dc1-server-1.dc1 dc2-server-1.dc2");
+        let (code, text) = agent.cli_line("rtt -wan dc1-server-1.dc1 dc2-server-1.dc2");
         let ms = text.split(' ').nth(5).and_then(|ms| ms.parse::<f64>().ok());
         // Two unknown positions are 0.02 ms apart.
         let measured = ms.is_some_and(|ms| ms > 0.025 && ms < 100.0);
@@ -193,7 +186,7 @@ fn what_is_near_comes_first() {
     let sites = agent.get("/v1/coordinate/datacenters").json().unwrap();
     let shown: Vec<_> = list(&sites).iter().map(|s| (s["Datacenter"].clone(), s["AreaID"].clone())).collect();
     assert_eq!(shown, [(json!("dc1"), json!("wan")), (json!("dc2"), json!("wan"))]);
-    assert_eq!(cli(agent, "rtt -wan x1 x2").0, Some(1));
+    assert_eq!(agent.cli_line("rtt -wan x1 x2").0, Some(1));
     // Coordinates of another datacenter can be read.
     let theirs = agent.get("/v1/coordinate/nodes?dc=dc2").json().unwrap();
     assert!(list(&theirs).iter().all(|c| c["Node"].as_str().unwrap().starts_with("dc2-")), "{theirs}");

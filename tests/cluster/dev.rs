@@ -4,7 +4,9 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc;
 
-use causeway_testkit::harness::{Dir, SOON, causeway, dns, free_ports, free_ports_with_others_at, http, signal, wait};
+use causeway_testkit::harness::{
+    Dir, SOON, causeway, dns, free_ports, free_ports_with_others_at, http, signal, wait, wait_for_exit,
+};
 use hickory_proto::rr::{RData, RecordType};
 
 struct Dev {
@@ -60,11 +62,8 @@ impl Dev {
 
     fn interrupt(mut self) {
         signal(&self.child, "INT");
-        wait("dev to end", SOON, || match self.child.try_wait().unwrap() {
-            Some(status) if status.success() => Ok(()),
-            Some(status) => panic!("{status}"),
-            None => Err("still running".into()),
-        });
+        let status = wait_for_exit("dev to end", &mut self.child);
+        assert!(status.success(), "{status}");
     }
 }
 

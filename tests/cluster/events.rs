@@ -1,7 +1,6 @@
 //! User events: delivered to every agent of the datacenter in which they are fired and to no other, subject to filters; blocking lists,
 //! size limits, the command, and a datacenter that does not export events.
 
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use causeway_testkit::harness::{Federation, Node, Part, SOON, wait};
@@ -36,12 +35,6 @@ fn nobody_heard<'a>(nodes: impl Iterator<Item = &'a Node>, name: &str) {
 
 fn fire(node: &Node, path: &str, payload: &str) -> Value {
     node.put(&format!("/v1/event/fire/{path}"), payload).json().unwrap()
-}
-
-fn cli(node: &Node, args: &[&str]) -> (Option<i32>, String) {
-    let addr = format!("-http-addr=127.0.0.1:{}", node.http);
-    let out = Command::new(causeway_testkit::harness::causeway()).args(args).arg(addr).output().unwrap();
-    (out.status.code(), String::from_utf8_lossy(&out.stdout).into_owned() + &String::from_utf8_lossy(&out.stderr))
 }
 
 #[test]
@@ -119,23 +112,21 @@ fn events_are_heard_where_they_are_fired() {
     assert_eq!((refused.code, refused.text().as_str()), (500, "No path to datacenter"));
 
     // The command.
-    let (code, out) = cli(here, &["event", "-name", "typed", "-node", "agent", "-datacenter", "dc2", "by hand"]);
+    let (code, out) = here.cli(&["event", "-name", "typed", "-node", "agent", "-datacenter", "dc2", "by hand"]);
     let typed = out.trim().strip_prefix("Event ID: ").unwrap_or_else(|| panic!("{code:?} {out}"));
     all_hear(std::iter::once(there), "typed", &json!(typed));
     assert_eq!(heard(there, "typed")[0]["Payload"], "YnkgaGFuZA==");
     // As in Consul: the error, then the help.
-    let (code, out) = cli(here, &["event", "x"]);
+    let (code, out) = here.cli(&["event", "x"]);
     let help = out.strip_prefix("Event name must be specified\n\n").unwrap_or_else(|| panic!("{out}"));
     assert!(code == Some(1) && help.starts_with("Usage: ") && help.contains("-service="), "{out}");
-    let (code, out) = cli(here, &["event", "-name", "x", "-node", "("]);
+    let (code, out) = here.cli(&["event", "-name", "x", "-node", "("]);
     assert!(code == Some(1) && out.contains("missing closing )"), "{out}");
 
     // A datacenter refuses events unless it exports them.
     let export = |rules: Value| {
         for node in of(&federation, "dc2").filter(|n| n.part == Part::Server) {
-            let mut config: Value = serde_json::from_slice(&std::fs::read(node.config_path()).unwrap()).unwrap();
-            config["exports"] = rules.clone();
-            node.write_config(&config);
+            node.edit_config(|config| config["exports"] = rules.clone());
             node.put("/v1/agent/reload", "").ok().unwrap();
         }
     };

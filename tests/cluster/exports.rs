@@ -1,7 +1,6 @@
 //! Exports among three datacenters: a hub that exports one service and one KV prefix to one spoke, and spokes that export nothing to each
 //! other. Views, lists and reads are restricted, a reload applies to open views, and the rules are shown.
 
-use std::process::Command;
 use std::time::Instant;
 
 use causeway_testkit::harness::{Federation, Node, Part, SOON, wait};
@@ -26,12 +25,6 @@ fn reload(federation: &Federation, dc: &str) {
 fn register(node: &Node, name: &str, port: u16) {
     let body = format!(r#"{{"Name":"{name}","Address":"127.0.0.1","Port":{port}}}"#);
     node.put("/v1/agent/service/register", &body).ok().unwrap();
-}
-
-fn cli(node: &Node, args: &[&str]) -> (bool, String) {
-    let addr = format!("-http-addr=127.0.0.1:{}", node.http);
-    let out = Command::new(causeway_testkit::harness::causeway()).args(args).arg(addr).output().unwrap();
-    (out.status.success(), String::from_utf8_lossy(&out.stdout).into_owned() + &String::from_utf8_lossy(&out.stderr))
 }
 
 fn ports(node: &Node, name: &str) -> Result<Vec<u16>, String> {
@@ -60,8 +53,8 @@ fn a_datacenter_sees_what_is_exported_to_it_and_no_more() {
         found => Err(format!("{found:?}")),
     });
     assert_eq!(child.put("/v1/kv/open?dc=dc1", "x").text(), "true");
-    assert!(cli(hub, &["federation", "exports"]).1.contains("all data, no administration"));
-    assert!(cli(hub, &["federation", "list"]).1.contains("all data"));
+    assert!(hub.try_cli(&["federation", "exports"]).1.contains("all data, no administration"));
+    assert!(hub.try_cli(&["federation", "list"]).1.contains("all data"));
 
     // The hub exports `web` and a prefix to dc2. The spokes export nothing to each other.
     set(&federation, "dc1", "exports", &json!([{"to": "dc2", "services": ["web"], "kv": ["shared/"]}]));
@@ -100,7 +93,7 @@ fn a_datacenter_sees_what_is_exported_to_it_and_no_more() {
         found => Err(format!("{found}")),
     });
     wait("the hub's catalog to be forgotten", SOON, || {
-        let listed = cli(child, &["federation", "status", "-format=json"]).1;
+        let listed = child.try_cli(&["federation", "status", "-format=json"]).1;
         let sites: Value = serde_json::from_str(&listed).map_err(|_| listed)?;
         let hub_there = sites.as_array().and_then(|all| all.iter().find(|site| site["Datacenter"] == "dc1"));
         match hub_there {
@@ -177,10 +170,10 @@ fn a_datacenter_sees_what_is_exported_to_it_and_no_more() {
     let granted = child.get("/v1/internal/exports?dc=dc1").json().unwrap();
     assert_eq!((&granted["Datacenter"], &granted["Rules"][0]["KV"]), (&json!("dc1"), &json!(["shared/"])));
     assert_eq!(other.get("/v1/internal/exports?dc=dc1").json().unwrap()["Rules"], json!([]), "only what concerns it");
-    let reason = cli(child, &["federation", "why", "dc1"]).1;
+    let reason = child.try_cli(&["federation", "why", "dc1"]).1;
     assert!(reason.contains("it may ask here: read all services, all keys"), "{reason}");
     assert!(reason.contains("this datacenter may ask there: read+write services web d*, keys shared/"), "{reason}");
-    assert!(cli(hub, &["federation", "list"]).1.contains("nothing"), "dc3 may ask nothing of the hub");
+    assert!(hub.try_cli(&["federation", "list"]).1.contains("nothing"), "dc3 may ask nothing of the hub");
 
     // A rate limit applies to all calls of one datacenter, and not to the others.
     set(&federation, "dc1", "exports", &json!([{"to": "*", "kv": ["shared/"]}, {"to": "dc3", "rate": 1}]));
@@ -255,7 +248,7 @@ fn ruling_is_refused_to_other_datacenters() {
     let refused = causeway_testkit::harness::http::request(one.http, "PUT", "/v1/snapshot?dc=dc2", &own);
     assert!(refused.code == 403 && refused.text().contains("Permission denied"), "{} {}", refused.code, refused.text());
     assert_eq!(asked("PUT", "/v1/event/fire/deploy?dc=dc2", "").0, 200, "other events are data");
-    let listed = cli(two, &["federation", "exports"]).1;
+    let listed = two.try_cli(&["federation", "exports"]).1;
     assert!(listed.contains("no administration (keyring, operator, snapshot, exec)"), "{listed}");
 
     // Export of one method by name.
@@ -270,6 +263,6 @@ fn ruling_is_refused_to_other_datacenters() {
     wait("its own key again", SOON, || install(one).ok());
     assert_eq!(asked("GET", "/v1/snapshot?dc=dc2", "").0, 403);
     assert_eq!(keys(two, "dc2"), Some(1), "nothing was changed there");
-    let listed = cli(two, &["federation", "exports"]).1;
+    let listed = two.try_cli(&["federation", "exports"]).1;
     assert!(listed.contains("read keyring"), "{listed}");
 }

@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use causeway_testkit::harness::{Federation, Node, Part, SOON, http, wait};
+use causeway_testkit::harness::{Federation, Node, Part, SOON, http, printed, wait};
 use causeway_testkit::wan::Wan;
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
@@ -85,15 +85,6 @@ fn answers(agent: &causeway_testkit::harness::Node, name: &str, ports: &[u16]) {
     });
 }
 
-fn command(agent: &causeway_testkit::harness::Node, args: &[&str]) -> (bool, String) {
-    let out = std::process::Command::new(causeway_testkit::harness::causeway())
-        .args(args)
-        .arg(format!("-http-addr=127.0.0.1:{}", agent.http))
-        .output()
-        .unwrap();
-    (out.status.success(), String::from_utf8_lossy(&[out.stdout, out.stderr].concat()).into_owned())
-}
-
 /// A service-resolver entry written at dc2 reaches both datacenters through the primary dc1. A plain name fails over when the last local
 /// instance fails, reports its datacenter, and fails back after the hysteresis. Entries and known answers remain while the other datacenter
 /// is unreachable.
@@ -117,7 +108,7 @@ fn plain_names_fall_over_and_come_back() {
     let text =
         "Kind = \"service-resolver\"\nName = \"web\"\nFailover = { \"*\" = { Nearest = true } }\nHysteresis = \"2s\"\n";
     std::fs::write(&file, text).unwrap();
-    let written = command(there, &["config", "write", file.to_str().unwrap()]);
+    let written = there.try_cli(&["config", "write", file.to_str().unwrap()]);
     assert_eq!(written, (true, "Config entry written: service-resolver/web\n".to_owned()));
     for agent in [here, there] {
         wait("the definition at both sites", SOON, || {
@@ -209,7 +200,7 @@ fn plain_names_fall_over_and_come_back() {
         let text = refused.text();
         if refused.code == 500 && text.contains("primary datacenter \"dc1\"") { Ok(()) } else { Err(text) }
     });
-    let kept = command(there, &["config", "list", "-kind", "service-resolver"]);
+    let kept = there.try_cli(&["config", "list", "-kind", "service-resolver"]);
     assert_eq!(kept, (true, "web\n".to_owned()));
     // The local instance fails while the other datacenter is unreachable: its last known instances are used.
     set(there, "fail");
@@ -237,7 +228,7 @@ fn a_datacenter_that_is_cut_off_is_left_and_taken_up_again() {
     let definition = json!({"Kind": "service-resolver", "Name": "web", "Hysteresis": "1s",
         "Failover": {"*": {"Datacenters": ["dc2", "dc3"]}}});
     std::fs::write(&file, definition.to_string()).unwrap();
-    let written = command(here, &["config", "write", file.to_str().unwrap()]);
+    let written = here.try_cli(&["config", "write", file.to_str().unwrap()]);
     assert!(written.0, "{written:?}");
     answers(here, "web.service.consul.", &[82]);
     cables[0].blackout(true);
@@ -256,7 +247,7 @@ fn any_is_no_datacenter() {
         .arg(&dir.0)
         .output()
         .unwrap();
-    let text = String::from_utf8_lossy(&[out.stdout, out.stderr].concat()).into_owned();
+    let text = printed(&out);
     assert!(!out.status.success() && text.contains("\"any\" is not allowed"), "{text}");
 }
 

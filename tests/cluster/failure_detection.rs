@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use causeway_testkit::harness::{self, Federation, Node, Part, SOON, wait};
 use hickory_proto::rr::RecordType;
-use serde_json::{Value, json};
+use serde_json::json;
 
 const NODES: usize = 30;
 const VICTIMS: usize = 3;
@@ -31,15 +31,12 @@ fn accused(federation: &Federation) -> Vec<String> {
 #[test]
 fn none_is_taken_for_dead_and_a_death_is_known_by_all_and_out_of_dns() {
     let mut federation = Federation::prepare("thirty", 1, 1);
-    let pattern: Value =
-        serde_json::from_slice(&std::fs::read(federation.agent("dc1").config_path()).unwrap()).unwrap();
+    let pattern = federation.agent("dc1").config();
     let server = federation.node("dc1-server-1").serf;
     for n in 2..NODES {
         let node = Node::new(&format!("agent-{n}"), "dc1", Part::Agent, &federation.dir.0);
         let mut config = pattern.clone();
-        config["node_name"] = json!(node.name);
-        config["data_dir"] = json!(node.dir.join("data"));
-        config["ports"] = json!({"serf_lan": node.serf, "http": node.http, "dns": node.dns, "server": node.rpc});
+        node.set_identity(&mut config);
         config["retry_join"] = json!([format!("127.0.0.1:{server}")]);
         config["services"] = json!([{"name": format!("of-{n}"), "port": 1000 + n}]);
         node.write_config(&config);

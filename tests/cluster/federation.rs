@@ -207,7 +207,7 @@ fn seen(federation: &Federation, by: &str, datacenter: &str) -> Result<(String, 
 fn a_datacenter_whose_only_gateway_restarts_is_unreachable_and_not_gone() {
     let mut federation = Federation::prepare("restarts", 2, 1);
     for node in federation.nodes.iter().filter(|node| node.part == Part::Gateway) {
-        let mut config: Value = serde_json::from_slice(&std::fs::read(node.config_path()).unwrap()).unwrap();
+        let mut config = node.config();
         config.as_object_mut().unwrap().remove("leave_on_terminate");
         node.write_config(&config);
     }

@@ -3,13 +3,15 @@
 
 use std::fs;
 use std::net::{SocketAddr, TcpStream};
-use std::process::{Command, Output};
+use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use causeway_testkit::harness::{Federation, Node, Part, SOON, beat, causeway, http, is_borrowed, signal, wait};
+use causeway_testkit::harness::{
+    Federation, Node, Part, SOON, beat, causeway, http, is_borrowed, printed, run_cli, signal, wait,
+};
 use causeway_testkit::wan::Wan;
 use hickory_proto::rr::RecordType;
 use serde_json::{Value, json};
@@ -28,25 +30,10 @@ fn before(runtime: &Runtime, gateway: &Node) -> Wan {
     wan
 }
 
-/// Changes a node's configuration file.
-fn change(node: &Node, change: impl FnOnce(&mut Value)) {
-    let mut config = serde_json::from_slice(&fs::read(node.config_path()).unwrap()).unwrap();
-    change(&mut config);
-    node.write_config(&config);
-}
-
-fn run(args: &[&str]) -> Output {
-    Command::new(causeway()).args(args).env_remove("CONSUL_HTTP_ADDR").output().unwrap()
-}
-
-fn said(out: &Output) -> String {
-    format!("{}{}", String::from_utf8_lossy(&out.stdout), String::from_utf8_lossy(&out.stderr))
-}
-
 /// `federation status` of a gateway.
 fn status(gateway: &Node) -> Value {
     let addr = format!("-http-addr=127.0.0.1:{}", gateway.http);
-    serde_json::from_slice(&run(&["federation", "status", "-format=json", &addr]).stdout).unwrap_or_default()
+    serde_json::from_slice(&run_cli(&["federation", "status", "-format=json", &addr]).stdout).unwrap_or_default()
 }
 
 /// The path by which a gateway reaches a datacenter over a link of its own.
@@ -122,7 +109,7 @@ fn an_outbound_only_datacenter_joins_and_stays_linked() {
     let (runtime, dir) = (runtime(), federation.dir.0.clone());
     let wan = before(&runtime, federation.node("dc1-gateway"));
     let certs = dir.join("certs");
-    change(federation.node("dc1-gateway"), |config| {
+    federation.node("dc1-gateway").edit_config(|config| {
         config["gateway"]["advertise"] = json!([wan.addr.to_string()]);
         config["gateway"]["ca_key_file"] = json!(certs.join("consul-agent-ca-key.pem"));
     });
@@ -137,14 +124,14 @@ fn an_outbound_only_datacenter_joins_and_stays_linked() {
     federation.node("dc1-gateway").serves("");
 
     let addr = format!("-http-addr=127.0.0.1:{}", federation.node("dc1-gateway").http);
-    let created = run(&["federation", "token", "create", &addr, "--datacenter", "dc2"]);
+    let created = run_cli(&["federation", "token", "create", &addr, "--datacenter", "dc2"]);
     let token = String::from_utf8(created.stdout.clone()).unwrap().trim().to_owned();
-    assert!(created.status.success(), "{}", said(&created));
+    assert!(created.status.success(), "{}", printed(&created));
     let out = dir.join("joined");
-    let joined = run(&["federation", "join", &token, &format!("-out={}", out.display())]);
-    assert!(joined.status.success(), "{}", said(&joined));
-    let again = run(&["federation", "join", &token, &format!("-out={}", dir.join("again").display())]);
-    assert!(!again.status.success() && said(&again).contains("the token was used"), "{}", said(&again));
+    let joined = run_cli(&["federation", "join", &token, &format!("-out={}", out.display())]);
+    assert!(joined.status.success(), "{}", printed(&joined));
+    let again = run_cli(&["federation", "join", &token, &format!("-out={}", dir.join("again").display())]);
+    assert!(!again.status.success() && printed(&again).contains("the token was used"), "{}", printed(&again));
 
     // dc2 runs with the configuration that `federation join` wrote.
     let serf = federation.node("dc2-server-1").serf;
@@ -225,11 +212,11 @@ fn spoke_with(name: &str, runtime: &Runtime, more: impl FnOnce(&mut Value)) -> (
     federation.wait_for_servers();
     let wan = before(runtime, federation.node("dc1-gateway"));
     let addr = wan.addr.to_string();
-    change(federation.node("dc1-gateway"), |c| {
+    federation.node("dc1-gateway").edit_config(|c| {
         c["gateway"]["advertise"] = json!([addr]);
         more(&mut c["gateway"]);
     });
-    change(federation.node("dc2-gateway"), |c| {
+    federation.node("dc2-gateway").edit_config(|c| {
         c["gateway"]["peers"] = json!([addr]);
         c["gateway"]["listen"] = json!("none");
     });
@@ -270,7 +257,7 @@ fn datacenters_link_without_udp_and_refuse_impostors() {
     for args in [&["tls", "ca", "create"][..], &["tls", "cert", "create", "-gateway", "-dc", "dc2"]] {
         assert!(Command::new(causeway()).args(args).current_dir(&foreign).status().unwrap().success());
     }
-    let base: Value = serde_json::from_slice(&fs::read(federation.node("dc2-gateway").config_path()).unwrap()).unwrap();
+    let base = federation.node("dc2-gateway").config();
     for (name, dc, certs) in [("liar", "dc3", dir.join("certs")), ("stranger", "dc2", foreign)] {
         let mut impostor = Node::new(name, dc, Part::Gateway, &dir);
         let mut config = base.clone();
@@ -310,11 +297,8 @@ fn one_of_two_gateways_killed_fails_no_read() {
     // A second gateway of dc1, behind a WAN emulator of its own.
     let second = Node::new("dc1-second", "dc1", Part::Gateway, &federation.dir.0);
     let other = before(&runtime, &second);
-    let mut config: Value =
-        serde_json::from_slice(&fs::read(federation.node("dc1-gateway").config_path()).unwrap()).unwrap();
-    config["node_name"] = json!(second.name);
-    config["data_dir"] = json!(second.dir.join("data"));
-    config["ports"] = json!({"serf_lan": second.serf, "http": second.http, "dns": second.dns, "server": second.rpc});
+    let mut config = federation.node("dc1-gateway").config();
+    second.set_identity(&mut config);
     config["retry_join"] = json!([format!("127.0.0.1:{}", federation.node("dc1-server-1").serf)]);
     config["gateway"] = json!({
         "listen": format!("127.0.0.1:{}", second.wan), "lan_port": second.lan, "advertise": [other.addr.to_string()],
@@ -441,7 +425,7 @@ fn a_changed_public_address_fails_no_read() {
     }
     let load = Load::start(&both, Duration::from_millis(40));
     load.goes_on_for(Duration::from_millis(500));
-    change(gateway, |config| config["gateway"]["advertise"] = json!([new.addr.to_string()]));
+    gateway.edit_config(|config| config["gateway"]["advertise"] = json!([new.addr.to_string()]));
     gateway.put("/v1/agent/reload", "").ok().unwrap();
     wait("dc2 to know the new address", SOON, || match status(federation.node("dc2-gateway")).to_string() {
         text if text.contains(&new.addr.to_string()) => Ok(()),

@@ -29,8 +29,7 @@ fn sees(at: &Node, name: &str, wanted: Option<(u64, u64)>) {
 pub(super) fn another(federation: &Federation, dir: &str, name: &str, more: &Value) -> Node {
     let mut node = Node::new(dir, "dc1", Part::Agent, &federation.dir.0);
     node.name = name.to_owned();
-    let text = fs::read(federation.agent("dc1").config_path()).unwrap();
-    let mut config: Value = serde_json::from_slice(&text).unwrap();
+    let mut config = federation.agent("dc1").config();
     config["node_name"] = json!(name);
     config["data_dir"] = json!(node.dir.join("data"));
     config["ports"] = json!({"serf_lan": node.serf, "http": node.http, "dns": node.dns, "server": node.rpc});
@@ -91,7 +90,7 @@ fn who_moves_is_found_and_who_is_dead_goes() {
         if noted.contains("dc1-server-1") { Ok(()) } else { Err(noted) }
     });
     guest.kill();
-    let mut config: Value = serde_json::from_slice(&fs::read(guest.config_path()).unwrap()).unwrap();
+    let mut config = guest.config();
     guest.serf = free_port();
     config["ports"]["serf_lan"] = json!(guest.serf);
     config.as_object_mut().unwrap().remove("retry_join");

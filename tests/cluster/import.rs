@@ -7,7 +7,7 @@ use std::process::Command;
 use causeway_testkit::harness::{Dir, Federation, Node, Part, SOON, causeway, wait};
 use serde_json::{Value, json};
 
-use super::acl::{ask, bootstrap, text};
+use super::acl::{bootstrap, text};
 
 const SECRET: &str = "3d8a1f0e-7c52-4b6a-9a0e-5f1c2b3d4e5f";
 /// Secret of a token that both sides already have, each with its own accessor ID.
@@ -47,13 +47,13 @@ impl Datacenter {
     fn write(&self, method: &str, path: &str, body: &Value) {
         let body = body.as_str().map_or_else(|| body.to_string(), str::to_owned);
         wait(&format!("{method} {path}"), SOON, || {
-            let answer = ask(&self.node, method, path, &self.token, &body);
+            let answer = self.node.request(method, path, &self.token, &body);
             if answer.code == 200 { Ok(()) } else { Err(format!("{} {}", answer.code, answer.text())) }
         });
     }
 
     fn read(&self, path: &str) -> Value {
-        wait(path, SOON, || ask(&self.node, "GET", path, &self.token, "").json())
+        wait(path, SOON, || self.node.request("GET", path, &self.token, "").json())
     }
 
     /// Runs `import` against this datacenter. Returns exit code and output.
@@ -118,10 +118,10 @@ fn fill(at: &Datacenter) {
 
 /// Asserts what clients see of the imported objects.
 fn is_filled(at: &Datacenter) {
-    let own = ask(&at.node, "GET", "/v1/acl/token/self", SECRET, "").json().unwrap();
+    let own = at.node.request("GET", "/v1/acl/token/self", SECRET, "").json().unwrap();
     assert_eq!(text(&own, "Description"), "of web");
-    assert_eq!(ask(&at.node, "PUT", "/v1/kv/app/new", SECRET, "1").code, 200, "the token's rules came with it");
-    assert_eq!(ask(&at.node, "DELETE", "/v1/kv/app/new", SECRET, "").code, 200);
+    assert_eq!(at.node.request("PUT", "/v1/kv/app/new", SECRET, "1").code, 200, "the token's rules came with it");
+    assert_eq!(at.node.request("DELETE", "/v1/kv/app/new", SECRET, "").code, 200);
     let key = &at.read("/v1/kv/app/042")[0];
     assert_eq!((key["Flags"].as_u64(), key["Value"].as_str()), (Some(42), Some("dmFsdWUgNDI=")));
     assert_eq!(at.read("/v1/kv/?keys").as_array().unwrap().len(), 102);
@@ -183,9 +183,9 @@ fn there_and_back(name: &str, consul: Option<&str>) {
         from.write("PUT", "/v1/acl/token", &json!({"Description": "expires", "ExpirationTTL": "1h"}));
         wait("the legacy token to be imported", SOON, || {
             let (_, said) = ours.import("-from", &from);
-            ask(&ours.node, "GET", "/v1/kv/app/042", LEGACY, "").ok().map_err(|error| format!("{error}: {said}"))
+            ours.node.request("GET", "/v1/kv/app/042", LEGACY, "").ok().map_err(|error| format!("{error}: {said}"))
         });
-        assert_eq!(ask(&ours.node, "GET", "/v1/kv/app/050", LEGACY, "").code, 403);
+        assert_eq!(ours.node.request("GET", "/v1/kv/app/050", LEGACY, "").code, 403);
         for direction in ["-diff -from", "-diff -to"] {
             let (_, said) = ours.import(direction, &from);
             assert!(!said.contains("~ ") && !said.contains("! "), "{direction}: {said}");
@@ -199,10 +199,10 @@ fn there_and_back(name: &str, consul: Option<&str>) {
     let (code, said) = ours.import("-delete -from", &from);
     assert_eq!(code, Some(0), "{said}");
     assert_eq!(ours.read("/v1/kv/app/000")[0]["Value"], "bmV3ZXI=");
-    assert_eq!(ask(&ours.node, "GET", "/v1/kv/app/001", &ours.token, "").code, 404);
+    assert_eq!(ours.node.request("GET", "/v1/kv/app/001", &ours.token, "").code, 404);
     assert_eq!(ours.read("/v1/health/node/legacy"), json!([]));
     for kept in [ours.token.as_str(), SHARED] {
-        assert_eq!(ask(&ours.node, "GET", "/v1/acl/token/self", kept, "").code, 200, "its own tokens stay");
+        assert_eq!(ours.node.request("GET", "/v1/acl/token/self", kept, "").code, 200, "its own tokens stay");
     }
 
     from.write("PUT", "/v1/kv/app/001?flags=1", &json!("value 1"));

@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 use std::fs;
 use std::path::Path;
-use std::process::{Command, Output};
+use std::process::Output;
 use std::time::SystemTime;
 #[cfg(target_os = "linux")]
 use std::{
@@ -12,20 +12,12 @@ use std::{
     sync::mpsc::{self, Receiver, Sender},
 };
 
-use causeway_testkit::harness::{Federation, Node, Part, SOON, causeway, wait};
+use causeway_testkit::harness::{Federation, Node, Part, SOON, printed, run_cli, wait};
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
 use serde_json::{Value, json};
 
 use crate::acl;
-
-fn run(args: &[&str]) -> Output {
-    Command::new(causeway()).args(args).env_remove("CONSUL_HTTP_ADDR").output().unwrap()
-}
-
-fn said(out: &Output) -> String {
-    format!("{}{}", String::from_utf8_lossy(&out.stdout), String::from_utf8_lossy(&out.stderr))
-}
 
 fn addr(node: &Node) -> String {
     format!("-http-addr=127.0.0.1:{}", node.http)
@@ -33,23 +25,23 @@ fn addr(node: &Node) -> String {
 
 fn create(gateway: &Node, more: &[&str]) -> Output {
     let addr = addr(gateway);
-    run(&[&["federation", "token", "create", addr.as_str()], more].concat())
+    run_cli(&[&["federation", "token", "create", addr.as_str()], more].concat())
 }
 
 fn token(gateway: &Node, datacenter: &str, more: &[&str]) -> String {
     let out = create(gateway, &[&["--datacenter", datacenter], more].concat());
-    assert!(out.status.success(), "{}", said(&out));
+    assert!(out.status.success(), "{}", printed(&out));
     String::from_utf8(out.stdout).unwrap().trim().to_owned()
 }
 
 fn join(token: &str, out: &Path, more: &[&str]) -> Output {
     let out = format!("-out={}", out.display());
-    run(&[&["federation", "join", token, out.as_str()], more].concat())
+    run_cli(&[&["federation", "join", token, out.as_str()], more].concat())
 }
 
 /// Asserts that the command failed with this text and left no directory behind.
 fn refused(outcome: &Output, out: &Path, words: &str) {
-    assert!(!outcome.status.success() && said(outcome).contains(words), "{words}: {}", said(outcome));
+    assert!(!outcome.status.success() && printed(outcome).contains(words), "{words}: {}", printed(outcome));
     assert!(!out.exists(), "{} was left behind", out.display());
 }
 
@@ -64,7 +56,7 @@ fn first_site_with(name: &str, more: &Value, root: &str) -> Federation {
     federation.configure(|_| more.clone());
     let certs = federation.dir.0.join("certs");
     let gateway = Node::new("dc1-gateway", "dc1", Part::Gateway, &federation.dir.0);
-    let base: Value = serde_json::from_slice(&fs::read(federation.agent("dc1").config_path()).unwrap()).unwrap();
+    let base = federation.agent("dc1").config();
     let mut config = base;
     config["node_name"] = json!(gateway.name);
     config["data_dir"] = json!(gateway.dir.join("data"));
@@ -103,7 +95,11 @@ fn a_datacenter_joins_a_federation_that_denies() {
     let gateway = federation.node("dc1-gateway");
     // A mistyped name creates no tokens.
     let mistyped = create(gateway, &["-gateway", "-datacenter", "dc11", &as_root]);
-    assert!(!mistyped.status.success() && said(&mistyped).contains("unknown datacenter dc11"), "{}", said(&mistyped));
+    assert!(
+        !mistyped.status.success() && printed(&mistyped).contains("unknown datacenter dc11"),
+        "{}",
+        printed(&mistyped)
+    );
     let made = |node: &Node, datacenter: &str| {
         let tokens = acl::get(node, "/v1/acl/tokens", root).json().unwrap();
         let own = |token: &&Value| token["Description"].as_str().unwrap().starts_with(datacenter);
@@ -115,7 +111,7 @@ fn a_datacenter_joins_a_federation_that_denies() {
     let policies = acl::get(gateway, "/v1/acl/policies", root).json().unwrap().to_string();
     assert!(policies.contains("dc2-servers") && !policies.contains("dc11"), "{policies}");
     let outcome = join(&text, &out, &[]);
-    assert!(outcome.status.success(), "{}", said(&outcome));
+    assert!(outcome.status.success(), "{}", printed(&outcome));
 
     // The folder is complete. Only what separates parallel tests is added.
     let mut server = Node::new("dc2-server", "dc2", Part::Server, &dir);
@@ -129,9 +125,9 @@ fn a_datacenter_joins_a_federation_that_denies() {
         if nodes.as_array().is_some_and(|n| n.len() == 1) { Ok(()) } else { Err(nodes.to_string()) }
     });
     let operators = fs::read_to_string(out.join("dc2/token")).unwrap();
-    wait("the operators' token in dc2", SOON, || acl::ask(there, "PUT", "/v1/kv/b", operators.trim(), "1").ok());
-    assert_eq!(acl::ask(there, "PUT", "/v1/kv/b?dc=dc1", operators.trim(), "1").code, 403);
-    acl::ask(there, "PUT", "/v1/kv/a", root, "1").ok().unwrap();
+    wait("the operators' token in dc2", SOON, || there.request("PUT", "/v1/kv/b", operators.trim(), "1").ok());
+    assert_eq!(there.request("PUT", "/v1/kv/b?dc=dc1", operators.trim(), "1").code, 403);
+    there.request("PUT", "/v1/kv/a", root, "1").ok().unwrap();
     for (token, dc) in [("", "dc2"), ("", "dc1"), ("9f2b7c1e-0000-4000-8000-000000000001", "dc2")] {
         assert_eq!(acl::get(there, &format!("/v1/kv/a?dc={dc}"), token).code, 403, "{token:?} in {dc}");
     }
@@ -143,9 +139,9 @@ fn a_datacenter_joins_a_federation_that_denies() {
         n => Err(format!("{n}\n{}", gateway.log())),
     });
     let change = |gateway: &Node, flags: &[&str]| {
-        let out = run(&[&["federation", "remove", "dc2", &addr(gateway), &as_root], flags].concat());
-        assert!(out.status.success(), "{}", said(&out));
-        said(&out)
+        let out = run_cli(&[&["federation", "remove", "dc2", &addr(gateway), &as_root], flags].concat());
+        assert!(out.status.success(), "{}", printed(&out));
+        printed(&out)
     };
     assert_eq!(made(gateway, "dc2-"), 3);
     let told = change(gateway, &[]);
@@ -156,9 +152,7 @@ fn a_datacenter_joins_a_federation_that_denies() {
     // A gateway without the CA key removes a datacenter for itself only. Elsewhere dc2 is still a member and needs its tokens.
     let gateway = federation.node_mut("dc1-gateway");
     gateway.kill();
-    let mut config: Value = serde_json::from_slice(&fs::read(gateway.config_path()).unwrap()).unwrap();
-    config["gateway"].as_object_mut().unwrap().remove("ca_key_file");
-    gateway.write_config(&config);
+    gateway.edit_config(|config| config["gateway"].as_object_mut().unwrap().remove("ca_key_file"));
     gateway.start();
     let gateway = federation.node("dc1-gateway");
     gateway.serves(root);
@@ -176,7 +170,7 @@ fn a_datacenter_joins_with_one_command() {
     let out = dir.join("dc2");
     let text = token(federation.node("dc1-gateway"), "dc2", &[]);
     let outcome = join(&text, &out, &[]);
-    assert!(outcome.status.success(), "{}", said(&outcome));
+    assert!(outcome.status.success(), "{}", printed(&outcome));
     assert!(!out.join("pending").exists());
     for file in ["gateway-key.pem", "gateway.pem", "ca.pem", "gateway.json", "server/server-key.pem", "agent/agent.pem"]
     {
@@ -219,10 +213,10 @@ fn a_datacenter_joins_with_one_command() {
     // `list`, `status` and `reason`. Each is a snapshot, and a busy machine may have delayed a gateway's probes.
     let addr1 = addr(federation.node("dc1-gateway"));
     wait("dc2 to be shown as linked", SOON, || {
-        let listed = said(&run(&["federation", "list", &addr1]));
-        let shown = run(&["federation", "status", "-format=json", &addr1]);
-        let sites: Value = serde_json::from_slice(&shown.stdout).map_err(|_| said(&shown))?;
-        let reason = said(&run(&["federation", "why", "dc2", &addr1]));
+        let listed = printed(&run_cli(&["federation", "list", &addr1]));
+        let shown = run_cli(&["federation", "status", "-format=json", &addr1]);
+        let sites: Value = serde_json::from_slice(&shown.stdout).map_err(|_| printed(&shown))?;
+        let reason = printed(&run_cli(&["federation", "why", "dc2", &addr1]));
         let linked = |site: &Value| site["Datacenter"] == "dc2" && site["State"] == "linked";
         let all = listed.lines().any(|l| l.starts_with("dc2") && l.contains("linked"))
             && sites.as_array().is_some_and(|all| all.iter().any(linked))
@@ -232,9 +226,9 @@ fn a_datacenter_joins_with_one_command() {
     let addr2 = addr(federation.node("dc2-gateway"));
     let examined = |at: &str, datacenter: &str, checks: &[&str]| {
         wait(&format!("{datacenter} to be found well"), SOON, || {
-            let out = run(&["federation", "doctor", "-json", at, datacenter]);
-            let found: Value = serde_json::from_slice(&out.stdout).map_err(|_| said(&out))?;
-            let findings = found.as_array().ok_or_else(|| said(&out))?;
+            let out = run_cli(&["federation", "doctor", "-json", at, datacenter]);
+            let found: Value = serde_json::from_slice(&out.stdout).map_err(|_| printed(&out))?;
+            let findings = found.as_array().ok_or_else(|| printed(&out))?;
             let passes = |check: &&str| findings.iter().any(|f| f["Check"] == **check && f["Verdict"] == "PASS");
             if out.status.success() && checks.iter().all(passes) { Ok(()) } else { Err(found.to_string()) }
         });
@@ -243,19 +237,23 @@ fn a_datacenter_joins_with_one_command() {
     // The name is taken.
     let at_first = federation.node("dc1-gateway");
     let taken = create(at_first, &["--datacenter", "dc2"]);
-    assert!(!taken.status.success() && said(&taken).contains("there is a datacenter dc2 already"), "{}", said(&taken));
+    assert!(
+        !taken.status.success() && printed(&taken).contains("there is a datacenter dc2 already"),
+        "{}",
+        printed(&taken)
+    );
     for purpose in ["-gateway", "-renew"] {
         assert!(create(at_first, &["--datacenter", "dc2", purpose]).status.success());
     }
     // `doctor` works through any agent.
     let agent = addr(federation.agent("dc1"));
     examined(&agent, "dc2", &["certificate", "clock"]);
-    let unknown = run(&["federation", "doctor", &agent, "dc9"]);
-    assert!(!unknown.status.success() && said(&unknown).contains("unknown datacenter dc9"), "{}", said(&unknown));
+    let unknown = run_cli(&["federation", "doctor", &agent, "dc9"]);
+    assert!(!unknown.status.success() && printed(&unknown).contains("unknown datacenter dc9"), "{}", printed(&unknown));
 
     // After its removal the link stays closed, also after a restart. Then the datacenter is readmitted.
-    let out = run(&["federation", "remove", "dc2", &addr1]);
-    assert!(out.status.success(), "{}", said(&out));
+    let out = run_cli(&["federation", "remove", "dc2", &addr1]);
+    assert!(out.status.success(), "{}", printed(&out));
     let gone = |federation: &Federation| {
         wait("dc2 to be gone", SOON, || {
             let answer = federation.agent("dc1").get("/v1/catalog/nodes?dc=dc2");
@@ -270,7 +268,7 @@ fn a_datacenter_joins_with_one_command() {
         }
     });
     let out = create(federation.node("dc1-gateway"), &["--datacenter", "dc2"]);
-    assert!(said(&out).contains("was removed"), "{}", said(&out));
+    assert!(printed(&out).contains("was removed"), "{}", printed(&out));
     // No log contains a part of the token.
     let parts: HashSet<&[u8]> = text.as_bytes().windows(24).skip(10).collect();
     for node in &federation.nodes {
@@ -289,29 +287,29 @@ fn a_datacenter_joins_with_one_command() {
         Ok(age) if age.as_millis() > 1100 => Ok(()),
         age => Err(format!("{age:?}")),
     });
-    let undone = run(&["federation", "remove", "-undo", "dc2", &addr1]);
+    let undone = run_cli(&["federation", "remove", "-undo", "dc2", &addr1]);
     assert!(
-        undone.status.success() && said(&undone).contains("token create -renew -datacenter dc2"),
+        undone.status.success() && printed(&undone).contains("token create -renew -datacenter dc2"),
         "{}",
-        said(&undone)
+        printed(&undone)
     );
     wait("dc2 to be told that its certificates are too old", SOON, || {
-        let told = said(&run(&["federation", "status", &addr2]));
+        let told = printed(&run_cli(&["federation", "status", &addr2]));
         if told.contains("before dc2 was readmitted") { Ok(()) } else { Err(told) }
     });
     gone(&federation);
     // New certificates are written to the files in use, and loaded there.
     let text = token(federation.node("dc1-gateway"), "dc2", &["-renew"]);
     let outcome = join(&text, &joined, &[]);
-    let told = said(&outcome);
+    let told = printed(&outcome);
     let file = joined.join("gateway.pem").display().to_string();
     assert!(outcome.status.success() && told.contains(&file) && !told.contains("-config-dir"), "{told}");
     wait("dc2 to be back", SOON, || federation.agent("dc1").get("/v1/catalog/nodes?dc=dc2").ok().map(|_| ()));
-    let old = run(&["federation", "remove", "-undo", "-old-certificates", "dc2", &addr1]);
-    assert!(old.status.success() && said(&old).contains("old certificates are accepted again"), "{}", said(&old));
-    let again = run(&["federation", "remove", "-undo", "dc2", &addr1]);
-    assert!(!again.status.success() && said(&again).contains("dc2 is not removed"), "{}", said(&again));
-    assert!(said(&again).contains("causeway acl token read"), "how to get its tokens: {}", said(&again));
+    let old = run_cli(&["federation", "remove", "-undo", "-old-certificates", "dc2", &addr1]);
+    assert!(old.status.success() && printed(&old).contains("old certificates are accepted again"), "{}", printed(&old));
+    let again = run_cli(&["federation", "remove", "-undo", "dc2", &addr1]);
+    assert!(!again.status.success() && printed(&again).contains("dc2 is not removed"), "{}", printed(&again));
+    assert!(printed(&again).contains("causeway acl token read"), "how to get its tokens: {}", printed(&again));
 }
 
 /// Another gateway for the datacenter that created the token, and new certificates for its machines.
@@ -430,7 +428,7 @@ fn three_servers_join_through_a_proxy() {
     wait("a cluster of three servers", SOON, || {
         let peers =
             shell(&site.bin, &site.dir.0, ". new/dc2/env && causeway operator raft list-peers").output().unwrap();
-        let text = said(&peers);
+        let text = printed(&peers);
         if peers.status.success() && servers.iter().all(|ip| text.contains(ip)) { Ok(()) } else { Err(text) }
     });
     site.run("causeway kv put -datacenter dc2 hello world");
@@ -456,8 +454,8 @@ fn what_a_token_does_not_do() {
     // Refused attempts do not use up the token.
     let first = dir.join("first");
     let outcome = join(&text, &first, &[]);
-    assert!(outcome.status.success(), "{}", said(&outcome));
-    assert!(said(&join(&text, &first, &[])).contains("already exists"));
+    assert!(outcome.status.success(), "{}", printed(&outcome));
+    assert!(printed(&join(&text, &first, &[])).contains("already exists"));
     refused(&join(&text, &out, &[]), &out, "the token was used");
 
     let made = create(gateway, &["--datacenter", "dc3", "-expires", "1s", "-format=json"]);
@@ -472,7 +470,7 @@ fn what_a_token_does_not_do() {
     let agent = federation.agent("dc1");
     let snapshot = dir.join("state.snap");
     fs::write(&snapshot, agent.get("/v1/snapshot").body).unwrap();
-    let records = run(&["snapshot", "decode", snapshot.to_str().unwrap()]).stdout;
+    let records = run_cli(&["snapshot", "decode", snapshot.to_str().unwrap()]).stdout;
     let records = serde_json::Deserializer::from_slice(&records).into_iter::<Value>().map(Result::unwrap);
     let is_token = |key: &str| key.starts_with("causeway/federation/tokens/");
     let tokens = records.filter(|record| record["Data"]["Key"].as_str().is_some_and(is_token));
@@ -499,8 +497,8 @@ fn what_a_token_does_not_do() {
         (&["--datacenter", "dc9", "-address", "nonsense"], "host:port"),
     ] {
         let out = create(gateway, args);
-        assert!(!out.status.success() && said(&out).contains(words), "{args:?}: {}", said(&out));
+        assert!(!out.status.success() && printed(&out).contains(words), "{args:?}: {}", printed(&out));
     }
     let out = create(federation.agent("dc1"), &["--datacenter", "dc9"]);
-    assert!(said(&out).contains("is no gateway"), "{}", said(&out));
+    assert!(printed(&out).contains("is no gateway"), "{}", printed(&out));
 }

@@ -13,12 +13,6 @@ use serde_json::{Value, json};
 
 const PATH: &str = "/v1/operator/keyring";
 
-fn cli(node: &Node, args: &str) -> (Option<i32>, String) {
-    let addr = format!("-http-addr=127.0.0.1:{}", node.http);
-    let out = Command::new(harness::causeway()).args(args.split(' ')).arg(addr).output().unwrap();
-    (out.status.code(), String::from_utf8_lossy(&out.stdout).into_owned() + &String::from_utf8_lossy(&out.stderr))
-}
-
 fn keygen() -> String {
     let out = Command::new(harness::causeway()).arg("keygen").output().unwrap();
     String::from_utf8(out.stdout).unwrap().trim().to_owned()
@@ -90,7 +84,7 @@ fn keys_change_without_an_outage() {
     let mut federation = Federation::start("keyring", 1, 2);
     let ports: Vec<u16> = federation.nodes.iter().map(|n| n.http).collect();
     let agent = federation.agent("dc1");
-    let config: Value = serde_json::from_slice(&fs::read(agent.config_path()).unwrap()).unwrap();
+    let config = agent.config();
     let (old, new) = (config["encrypt"].as_str().unwrap().to_owned(), keygen());
     becomes("the key", &(counts(&[(&old, 3)]), counts(&[(&old, 3)]), 3), || keys(agent, PATH));
 
@@ -122,16 +116,16 @@ fn keys_change_without_an_outage() {
     let installing = format!("keyring -install={new}");
     let installed = (Some(0), "==> Installing new gossip encryption key...\n".to_owned());
     for times in ["once", "a second time, which changes nothing"] {
-        becomes(&format!("the installation, {times}"), &installed, || cli(agent, &installing));
+        becomes(&format!("the installation, {times}"), &installed, || agent.cli_line(&installing));
     }
     becomes("both keys", &(counts(&[(&old, 3), (&new, 3)]), counts(&[(&old, 3)]), 3), || keys(agent, PATH));
     let used = (Some(0), "==> Changing primary gossip encryption key...\n".to_owned());
-    becomes("the new key's use", &used, || cli(agent, &format!("keyring -relay-factor 2 -use {new}")));
+    becomes("the new key's use", &used, || agent.cli_line(&format!("keyring -relay-factor 2 -use {new}")));
     becomes("its use by all", &counts(&[(&new, 3)]), || keys(agent, PATH).1);
     let removed = (Some(0), "==> Removing gossip encryption key...\n".to_owned());
-    becomes("the old key's removal", &removed, || cli(agent, &format!("keyring -remove {old}")));
+    becomes("the old key's removal", &removed, || agent.cli_line(&format!("keyring -remove {old}")));
     let listed = format!("==> Gathering installed encryption keys...\n\ndc1 (LAN):\n  {new} [3/3]\n");
-    becomes("the list", &(Some(0), listed), || cli(agent, "keyring -list"));
+    becomes("the list", &(Some(0), listed), || agent.cli_line("keyring -list"));
     // Gossip with the new key only.
     let last = http::request(ports[0], "PUT", "/v1/event/fire/last", b"");
     assert_eq!(last.code, 200);
@@ -206,7 +200,7 @@ fn who_does_not_answer_is_named() {
     });
     assert!(own["Messages"]["dc1-gateway"].as_str().unwrap().contains("connection refused"), "{own}");
     assert_eq!(own["Keys"].as_object().unwrap().values().collect::<Vec<_>>(), [2]);
-    wait("the command to name it", SOON, || match cli(agent, "keyring -list -local-only -relay-factor=3") {
+    wait("the command to name it", SOON, || match agent.cli_line("keyring -list -local-only -relay-factor=3") {
         (Some(1), text) if text.contains("[2/3]") && text.contains("dc1-gateway: no answer") => Ok(()),
         other => Err(format!("{other:?}")),
     });
@@ -250,7 +244,7 @@ fn each_datacenter_gets_a_key_of_its_own_and_a_stopped_change_goes_on() {
     let rotate = format!("keyring -datacenter dc1 -datacenter dc2 -rotate {}", file.display());
     let all = |dc: &str| format!("{dc}: all 3 members use the new key, and have no other");
     wait("dc1 to have its new key, and dc2 to say what is missing", SOON, || {
-        let (code, text) = cli(federation.agent("dc1"), &rotate);
+        let (code, text) = federation.agent("dc1").cli_line(&rotate);
         let waits = text.contains("dc2: not done") && text.contains("could not come back without it: dc2-agent.");
         if code == Some(1) && text.contains(&all("dc1")) && waits { Ok(()) } else { Err(text) }
     });
@@ -266,7 +260,7 @@ fn each_datacenter_gets_a_key_of_its_own_and_a_stopped_change_goes_on() {
         let checks = federation.agent("dc1").get("/v1/health/state/critical?dc=dc2").json()?;
         if checks == json!([]) { Ok(()) } else { Err(checks.to_string()) }
     });
-    wait("dc2 to have its new key", SOON, || match cli(federation.agent("dc1"), &rotate) {
+    wait("dc2 to have its new key", SOON, || match federation.agent("dc1").cli_line(&rotate) {
         (Some(0), text) if text.contains(&all("dc2")) => Ok(()),
         (_, text) => Err(text),
     });

@@ -6,7 +6,7 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-use causeway_testkit::harness::{Dir, Federation, Node, SOON, causeway, consul, wait};
+use causeway_testkit::harness::{Dir, Federation, Node, SOON, causeway, consul, printed, wait, wait_for_exit};
 use serde_json::{Value, json};
 
 fn command(binary: &Path, http: u16, args: &[&str]) -> Command {
@@ -20,7 +20,7 @@ fn run(binary: &Path, http: u16, args: &[&str], stdin: &str) -> (i32, String) {
     let mut child = command(binary, http, args).stdin(Stdio::piped()).spawn().unwrap();
     child.stdin.take().unwrap().write_all(stdin.as_bytes()).unwrap();
     let out = child.wait_with_output().unwrap();
-    let text = format!("{}{}", String::from_utf8_lossy(&out.stdout), String::from_utf8_lossy(&out.stderr));
+    let text = printed(&out);
     (out.status.code().unwrap_or(-1), text)
 }
 
@@ -30,10 +30,7 @@ fn signal(child: &Child, name: &str) {
 
 /// Waits for the exit, and returns the code.
 fn code(child: &mut Child, what: &str) -> i32 {
-    wait(what, SOON, || match child.try_wait().unwrap() {
-        Some(status) => Ok(status.code().unwrap_or(-1)),
-        None => Err("it runs".to_owned()),
-    })
+    wait_for_exit(what, child).code().unwrap_or(-1)
 }
 
 fn lives(pid: &str) -> bool {
@@ -238,7 +235,7 @@ fn an_archive_tells_of_an_agent_and_gives_no_secret_away() {
     const TOKEN: &str = "6ac6bd21-1d2c-4f0c-a2f7-2f2e6a5d6f11";
     let federation = Federation::start("debug", 1, 1);
     let agent = federation.agent("dc1");
-    let config: Value = serde_json::from_slice(&fs::read(agent.config_path()).unwrap()).unwrap();
+    let config = agent.config();
     let key = config["encrypt"].as_str().unwrap();
     let output = federation.dir.0.join("seen");
     let flag = format!("-output={}", output.display());

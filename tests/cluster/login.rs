@@ -10,12 +10,12 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
-use causeway_testkit::harness::{self, Federation, Node, SOON, free_port, wait};
+use causeway_testkit::harness::{self, Federation, Node, SOON, free_port, printed, wait};
 use ring::rand::SystemRandom;
 use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair};
 use serde_json::{Value, json};
 
-use super::acl::{ask, get, said, settled, text, two_sites};
+use super::acl::{get, said, settled, text, two_sites};
 
 const ROOT: &str = "5e0b7a52-6d1c-4f0e-9a53-0d7a4b1f2c3d";
 
@@ -123,11 +123,11 @@ fn cli(node: &Node, token: &str, args: &[&str]) -> (Option<i32>, String) {
         .env("CONSUL_HTTP_TOKEN", token)
         .output()
         .unwrap();
-    (out.status.code(), String::from_utf8_lossy(&out.stdout).into_owned() + &String::from_utf8_lossy(&out.stderr))
+    (out.status.code(), printed(&out))
 }
 
 fn login(node: &Node, method: &str, jwt: &str) -> (u16, String) {
-    said(&ask(node, "POST", "/v1/acl/login", "", &json!({ "AuthMethod": method, "BearerToken": jwt }).to_string()))
+    said(&node.request("POST", "/v1/acl/login", "", &json!({ "AuthMethod": method, "BearerToken": jwt }).to_string()))
 }
 
 /// As [`login`], for a login that must succeed: returns the secret.
@@ -142,7 +142,7 @@ fn tokens(node: &Node, method: &str) -> Vec<Value> {
 }
 
 fn made(node: &Node, path: &str, body: &Value) -> Value {
-    wait(path, SOON, || ask(node, "PUT", path, ROOT, &body.to_string()).json())
+    wait(path, SOON, || node.request("PUT", path, ROOT, &body.to_string()).json())
 }
 
 /// Prepares a datacenter with access control.
@@ -220,10 +220,10 @@ fn a_jwt_becomes_a_token_that_may_do_what_the_rules_say_until_it_logs_out() {
     assert!(own["ExpirationTime"].is_string(), "{own}");
     // The token's rights, and their limits.
     let service =
-        |name: &str| ask(agent, "PUT", "/v1/agent/service/register", &secret, &json!({ "Name": name }).to_string());
+        |name: &str| agent.request("PUT", "/v1/agent/service/register", &secret, &json!({ "Name": name }).to_string());
     assert_eq!(said(&service("web")), (200, String::new()));
     assert_eq!(service("db").code, 403);
-    let put = |key: &str, token: &str| said(&ask(agent, "PUT", &format!("/v1/kv/{key}"), token, "1"));
+    let put = |key: &str, token: &str| said(&agent.request("PUT", &format!("/v1/kv/{key}"), token, "1"));
     assert_eq!(put("deploy/a", &secret), (200, "true".into()));
     assert_eq!(put("other", &secret).0, 403);
     for path in ["/v1/acl/tokens", "/v1/acl/auth-methods", "/v1/acl/auth-method/ci", "/v1/acl/binding-rules"] {
@@ -274,10 +274,10 @@ fn a_jwt_becomes_a_token_that_may_do_what_the_rules_say_until_it_logs_out() {
     assert_eq!(get(agent, "/v1/acl/token/self", &plain).code, 200, "the other one goes on");
     // Such tokens can be neither cloned nor forged.
     let id = text(&tokens(agent, "ci")[0], "AccessorID");
-    let cloned = ask(agent, "PUT", &format!("/v1/acl/token/{id}/clone"), ROOT, "{}");
+    let cloned = agent.request("PUT", &format!("/v1/acl/token/{id}/clone"), ROOT, "{}");
     assert_eq!(said(&cloned), (500, "Cannot clone a token created from an auth method".into()));
     let forged =
-        ask(agent, "PUT", "/v1/acl/token", ROOT, r#"{"AuthMethod":"ci","ServiceIdentities":[{"ServiceName":"a"}]}"#);
+        agent.request("PUT", "/v1/acl/token", ROOT, r#"{"AuthMethod":"ci","ServiceIdentities":[{"ServiceName":"a"}]}"#);
     assert_eq!(said(&forged), (500, "AuthMethod field is disallowed outside of Login".into()));
     // Deleting the auth method deletes its tokens and rules.
     assert_eq!(cli(agent, ROOT, &["acl", "auth-method", "delete", "-name", "ci"]).0, Some(0));
@@ -306,7 +306,7 @@ fn keys_are_fetched_and_again_when_they_change() {
     let agent = federation.agent("dc1");
     let (first, second) = (Authority::new("k1"), Authority::new("k2"));
     let put =
-        |key: &str, content: &str| assert_eq!(ask(agent, "PUT", &format!("/v1/kv/{key}"), ROOT, content).code, 200);
+        |key: &str, content: &str| assert_eq!(agent.request("PUT", &format!("/v1/kv/{key}"), ROOT, content).code, 200);
     made(agent, "/v1/acl/token/00000000-0000-0000-0000-000000000002", &{
         made(agent, "/v1/acl/policy", &json!({ "Name": "keys", "Rules": "key_prefix \"idp\" { policy = \"read\" }" }));
         json!({ "Description": "Anonymous Token", "Policies": [{ "Name": "keys" }] })
@@ -314,7 +314,7 @@ fn keys_are_fetched_and_again_when_they_change() {
     let ca = fs::read_to_string(certs.join("consul-agent-ca.pem")).unwrap();
     let method = |name: &str, keys: &Value| {
         let body = json!({ "Name": name, "Type": "jwt", "Config": config(keys) }).to_string();
-        said(&ask(agent, "PUT", "/v1/acl/auth-method", ROOT, &body))
+        said(&agent.request("PUT", "/v1/acl/auth-method", ROOT, &body))
     };
     let plain = json!({ "JWKSURL": format!("http://127.0.0.1:{}/v1/kv/idp/jwks?raw", agent.http) });
     let (code, reason) = method("plain", &plain);
@@ -390,7 +390,7 @@ fn a_method_is_of_its_datacenter_and_a_global_token_is_the_primarys() {
         |name: &str, locality: &str| json!({ "Name": name, "Type": "jwt", "TokenLocality": locality, "Config": keys });
     let rule = |name: &str| json!({ "AuthMethod": name, "BindType": "service", "BindName": "${value.project}" });
     // At the secondary: local auth methods only.
-    let refused = ask(two, "PUT", "/v1/acl/auth-method", ROOT, &method("all", "global").to_string());
+    let refused = two.request("PUT", "/v1/acl/auth-method", ROOT, &method("all", "global").to_string());
     let text = "Invalid Auth Method: TokenLocality 'global' can only be used in the primary datacenter";
     assert_eq!(said(&refused), (500, text.into()));
     made(two, "/v1/acl/auth-method", &method("here", "local"));
@@ -408,10 +408,10 @@ fn a_method_is_of_its_datacenter_and_a_global_token_is_the_primarys() {
     let own = wait("the token at the other site", SOON, || get(two, "/v1/acl/token/self", &global).json());
     assert_eq!((&own["Local"], &own["ServiceIdentities"]), (&json!(false), &json!([{ "ServiceName": "web" }])));
     let service =
-        |name: &str| ask(two, "PUT", "/v1/agent/service/register", &global, &json!({ "Name": name }).to_string());
+        |name: &str| two.request("PUT", "/v1/agent/service/register", &global, &json!({ "Name": name }).to_string());
     assert_eq!((service("web").code, service("db").code), (200, 403));
     // Logout works in any datacenter.
-    assert_eq!(said(&ask(two, "POST", "/v1/acl/logout", &global, "")), (200, "true".into()));
+    assert_eq!(said(&two.request("POST", "/v1/acl/logout", &global, "")), (200, "true".into()));
     for node in [one, two] {
         wait("the end of the token", SOON, || match get(node, "/v1/acl/token/self", &global).code {
             403 => Ok(()),
@@ -421,8 +421,8 @@ fn a_method_is_of_its_datacenter_and_a_global_token_is_the_primarys() {
     // Deleting an auth method deletes its own tokens everywhere, and no others.
     let again = let_in(one, "all", &jwt);
     wait("the token at the other site", SOON, || get(two, "/v1/acl/token/self", &again).json());
-    assert_eq!(ask(two, "DELETE", "/v1/acl/auth-method/all", ROOT, "").code, 200);
-    assert_eq!(ask(one, "DELETE", "/v1/acl/auth-method/all", ROOT, "").code, 200);
+    assert_eq!(two.request("DELETE", "/v1/acl/auth-method/all", ROOT, "").code, 200);
+    assert_eq!(one.request("DELETE", "/v1/acl/auth-method/all", ROOT, "").code, 200);
     assert_eq!(get(one, "/v1/acl/token/self", &again).code, 403);
     wait("the end of the copy", SOON, || match get(two, "/v1/acl/token/self", &again).code {
         403 => Ok(()),

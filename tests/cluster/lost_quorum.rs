@@ -3,7 +3,7 @@
 
 use std::fs;
 
-use causeway_testkit::harness::{Federation, Node, Part, SOON, wait};
+use causeway_testkit::harness::{Federation, Node, Part, SOON, wait, wait_for_exit};
 use serde_json::{Value, json};
 
 fn voters(at: &Node) -> Result<Vec<String>, String> {
@@ -21,10 +21,7 @@ fn refused(node: &mut Node, text: &str) -> String {
     fs::write(&file, text).unwrap();
     node.start();
     let child = node.child.as_mut().unwrap();
-    let status = wait("the server to refuse its start", SOON, || match child.try_wait().unwrap() {
-        Some(status) => Ok(status),
-        None => Err("it runs".to_owned()),
-    });
+    let status = wait_for_exit("the server to refuse its start", child);
     assert_eq!(status.code(), Some(1));
     node.child = None;
     assert_eq!(fs::read_to_string(&file).unwrap(), text, "what was refused is still there");

@@ -14,12 +14,12 @@ use causeway_proto::federation::v1::{GatewayRecord, Server};
 use causeway_proto::meta::{FROM, TOKEN};
 use causeway_proto::{acl, catalog, config, health, kv, query, snapshot, view};
 use causeway_testkit::harness::target::resident_kib;
-use causeway_testkit::harness::{Federation, Node, Part, SOON, StopOnDrop, beat, causeway, http, pause, wait};
+use causeway_testkit::harness::{Federation, Node, Part, SOON, StopOnDrop, beat, causeway, http, pause, printed, wait};
 use hickory_proto::rr::RecordType;
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::task::JoinSet;
 
-use super::acl::{ask, text, token};
+use super::acl::{text, token};
 use super::login::{self, Authority};
 use super::tls_reload::TlsClient;
 
@@ -53,7 +53,7 @@ fn cli(node: &Node, args: &[&str]) -> String {
     let addr = format!("127.0.0.1:{}", node.http);
     let mut command = Command::new(causeway());
     let out = command.args(args).env("CONSUL_HTTP_ADDR", addr).env("CONSUL_HTTP_TOKEN", ROOT).output().unwrap();
-    String::from_utf8_lossy(&out.stdout).into_owned() + &String::from_utf8_lossy(&out.stderr)
+    printed(&out)
 }
 
 /// Every endpoint that accepts `dc`, with each of its methods, from the reference page.
@@ -114,13 +114,13 @@ async fn another_datacenter_is_sent_no_secret_whatever_is_used() {
 
     // Failover by a config entry, over HTTP and DNS, and by a prepared query with its own token.
     let entry = json!({ "Kind": "service-resolver", "Name": "shop", "Failover": { "*": { "Datacenters": ["dc2"] } } });
-    ask(server, "PUT", "/v1/config", ROOT, &entry.to_string()).ok().unwrap();
+    server.request("PUT", "/v1/config", ROOT, &entry.to_string()).ok().unwrap();
     let asked = json!({ "Name": "shop", "Token": QUERY, "Service": {
         "Service": "shop", "Failover": { "Datacenters": ["dc2"] } } });
-    let made = ask(server, "POST", "/v1/query", ROOT, &asked.to_string()).json().unwrap();
-    ask(server, "GET", &format!("/v1/query/{}/execute", text(&made, "ID")), ROOT, "").ok().unwrap();
+    let made = server.request("POST", "/v1/query", ROOT, &asked.to_string()).json().unwrap();
+    server.request("GET", &format!("/v1/query/{}/execute", text(&made, "ID")), ROOT, "").ok().unwrap();
     wait("the failover", SOON, || {
-        ask(agent, "GET", "/v1/health/service/shop", ROOT, "");
+        agent.request("GET", "/v1/health/service/shop", ROOT, "");
         agent.dig("shop.service.consul", RecordType::A)?;
         agent.dig("shop.service.dc2.consul", RecordType::A)?;
         let seen = |path: &str| peer.has_heard(path.as_bytes());
@@ -144,7 +144,7 @@ async fn another_datacenter_is_sent_no_secret_whatever_is_used() {
             ("PUT", "/v1/acl/token", json!({ "SecretID": QUERY })),
         ];
         for (method, path, body) in requests {
-            let refused = ask(node, method, &format!("{path}?dc=dc2"), ROOT, &body.to_string());
+            let refused = node.request(method, &format!("{path}?dc=dc2"), ROOT, &body.to_string());
             assert!(
                 refused.code == 400 && refused.text().contains("not sent to dc2"),
                 "{} {}",
@@ -153,7 +153,7 @@ async fn another_datacenter_is_sent_no_secret_whatever_is_used() {
             );
         }
     }
-    let settings: Value = serde_json::from_slice(&std::fs::read(agent.config_path()).unwrap()).unwrap();
+    let settings = agent.config();
     let old = settings["encrypt"].as_str().unwrap();
     let new = String::from_utf8(Command::new(causeway()).arg("keygen").output().unwrap().stdout).unwrap();
     let new = new.trim();
@@ -206,7 +206,7 @@ async fn another_datacenter_is_sent_no_secret_whatever_is_used() {
     let (issuer, forger) = (Authority::new("k1"), Authority::new("k1"));
     let keys = login::config(&json!({ "JWTValidationPubKeys": [issuer.pem()] }));
     let method = json!({ "Name": "jwt", "Type": "jwt", "Config": keys });
-    ask(server, "PUT", "/v1/acl/auth-method", ROOT, &method.to_string()).ok().unwrap();
+    server.request("PUT", "/v1/acl/auth-method", ROOT, &method.to_string()).ok().unwrap();
     let login = acl::LoginRequest {
         auth_method: "jwt".into(),
         bearer_token: forger.jwt(&login::claims(&json!({}))),
@@ -231,7 +231,7 @@ async fn another_datacenter_is_sent_no_secret_whatever_is_used() {
         peer.call("dc1", "/causeway.kv.v1.Kv/Get", &[(FROM, &name)], &kv::GetRequest::default()).await;
     }
     for node in [server, federation.node("dc1-gateway")] {
-        let page = ask(node, "GET", "/v1/agent/metrics?format=prometheus", ROOT, "").ok().unwrap().text();
+        let page = node.request("GET", "/v1/agent/metrics?format=prometheus", ROOT, "").ok().unwrap().text();
         assert!(page.contains("causeway_") && !page.contains("made-up-"), "{page}");
     }
 

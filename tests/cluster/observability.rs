@@ -27,9 +27,7 @@ fn seen(federation: &Federation, trace: &str, what: &[(&str, &str)]) {
 fn one_trace_id_goes_through_both_datacenters() {
     let mut federation = Federation::prepare("trace", 2, 1);
     let server = federation.node("dc2-server-1");
-    let mut config: Value = serde_json::from_slice(&std::fs::read(server.config_path()).unwrap()).unwrap();
-    config["log_json"] = Value::from(true);
-    server.write_config(&config);
+    server.edit_config(|config| config["log_json"] = Value::from(true));
     for node in &mut federation.nodes {
         node.start();
     }
@@ -124,7 +122,7 @@ fn names(metrics: &Value, kind: &str) -> Vec<String> {
 fn metrics_and_clocks_are_shown() {
     let mut federation = Federation::prepare("metrics", 2, 1);
     let agent = federation.agent("dc2");
-    let mut config: Value = serde_json::from_slice(&std::fs::read(agent.config_path()).unwrap()).unwrap();
+    let mut config = agent.config();
     config.as_object_mut().unwrap().remove("telemetry");
     agent.write_config(&config);
     for node in &mut federation.nodes {
@@ -373,9 +371,7 @@ fn each_link_is_shown() {
 
     // qlog traces, enabled by a reload.
     let traces = federation.dir.0.join("qlog");
-    let mut config: Value = serde_json::from_slice(&std::fs::read(gateway.config_path()).unwrap()).unwrap();
-    config["gateway"]["qlog_dir"] = Value::from(traces.to_str().unwrap());
-    gateway.write_config(&config);
+    gateway.edit_config(|config| config["gateway"]["qlog_dir"] = Value::from(traces.to_str().unwrap()));
     assert_eq!(gateway.put("/v1/agent/reload", "").code, 200);
     wait("a trace of the link that was made anew", SOON, || {
         let files = std::fs::read_dir(&traces).map_err(|e| e.to_string())?;

@@ -5,7 +5,7 @@ use std::net::UdpSocket;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use causeway_testkit::harness::{Federation, Node, Part, SOON, causeway, wait};
+use causeway_testkit::harness::{Federation, Node, Part, SOON, causeway, wait, wait_for_log};
 use hickory_proto::rr::RecordType;
 use serde_json::{Value, json};
 
@@ -111,10 +111,7 @@ fn a_reload_takes_up_all_that_consul_reloads_or_nothing() {
     // Invalid JSON, reloaded by signal: the log has the reason.
     fs::write(node.config_path(), "{").unwrap();
     causeway_testkit::harness::signal(node.child.as_ref().unwrap(), "HUP");
-    wait("the word on SIGHUP", SOON, || match node.log().contains("cannot reload the configuration") {
-        true => Ok(()),
-        false => Err("not said".into()),
-    });
+    wait_for_log("cannot reload the configuration", || node.log());
     assert_eq!(services(&node), ["both", "old"]);
 
     // The valid file, by the command.
@@ -288,9 +285,7 @@ fn an_agent_calls_no_more_than_it_may_and_a_server_does_no_more() {
     // The agent's own limit, set by a reload.
     let agent = federation.agent("dc1");
     let rate = |limits: Value| {
-        let mut config: Value = serde_json::from_slice(&fs::read(agent.config_path()).unwrap()).unwrap();
-        config["limits"] = limits;
-        agent.write_config(&config);
+        agent.edit_config(|config| config["limits"] = limits);
         agent.put("/v1/agent/reload", "").ok().unwrap();
     };
     wait("an answer through the agent", SOON, || agent.get("/v1/catalog/nodes").ok().map(drop));

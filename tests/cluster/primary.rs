@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::process::Command;
 
-use causeway_testkit::harness::{Node, SOON, StopOnDrop, causeway, http, pause, wait};
+use causeway_testkit::harness::{Node, SOON, StopOnDrop, causeway, http, pause, printed, wait};
 use serde_json::{Value, json};
 
-use super::acl::{ask, get, text, token, two_sites};
+use super::acl::{get, text, token, two_sites};
 
 /// The primary datacenter as a node reports it, with the whole response.
 fn primary(node: &Node, root: &str) -> Result<(String, Value), String> {
@@ -22,7 +22,7 @@ fn move_to(node: &Node, root: &str, to: &str, more: &[&str]) -> (bool, String) {
         .args(more)
         .output()
         .unwrap();
-    (done.status.success(), String::from_utf8_lossy(&[done.stdout, done.stderr].concat()).into_owned())
+    (done.status.success(), printed(&done))
 }
 
 /// The primary moves to the other datacenter and back while tokens are created and deleted. Afterwards both datacenters have exactly the
@@ -128,7 +128,7 @@ fn the_primary_is_moved_by_a_command_and_nothing_is_lost() {
     });
     // No datacenter accepts a second bootstrap.
     for node in [one, two] {
-        assert_ne!(ask(node, "PUT", "/v1/acl/bootstrap", "", "").code, 200);
+        assert_ne!(node.request("PUT", "/v1/acl/bootstrap", "", "").code, 200);
     }
 
     // The move outlives a restart, with configuration files that still name dc1.
@@ -142,7 +142,7 @@ fn the_primary_is_moved_by_a_command_and_nothing_is_lost() {
         other => Err(format!("{other:?}")),
     });
     let (_, late) = token(one, &root, "late", "key_prefix \"\" { policy = \"write\" }", &json!({}));
-    wait("a token of dc1, made at the primary", SOON, || ask(two, "PUT", "/v1/kv/a", &late, "1").ok().map(drop));
+    wait("a token of dc1, made at the primary", SOON, || two.request("PUT", "/v1/kv/a", &late, "1").ok().map(drop));
 
     // While the primary is down, only `-force` moves it. The former primary follows after it has been told to.
     for node in federation.nodes.iter_mut().filter(|node| node.dc == "dc2") {
@@ -153,10 +153,10 @@ fn the_primary_is_moved_by_a_command_and_nothing_is_lost() {
     assert!(!done, "{says}");
     assert_eq!(primary(one, &root).unwrap().0, "dc2", "nothing was changed");
     let body = json!({ "Description": "alone" }).to_string();
-    assert_ne!(ask(one, "PUT", "/v1/acl/token", &root, &body).code, 200);
+    assert_ne!(one.request("PUT", "/v1/acl/token", &root, &body).code, 200);
     let (done, says) = move_to(one, &root, "dc1", &["-force"]);
     assert!(done && says.contains("dc1 is the primary datacenter now (move 4)"), "{says}");
-    assert_eq!(ask(one, "PUT", "/v1/acl/token", &root, &body).code, 200);
+    assert_eq!(one.request("PUT", "/v1/acl/token", &root, &body).code, 200);
     for node in federation.nodes.iter_mut().filter(|node| node.dc == "dc2") {
         node.start();
     }

@@ -1,41 +1,33 @@
 //! A hub and two spokes that can only dial out: the spokes reach each other by DNS and HTTP through the hub.
 
 use std::net::SocketAddr;
-use std::process::Command;
 use std::time::Duration;
 
-use causeway_testkit::harness::{Federation, Node, SOON, causeway, wait};
+use causeway_testkit::harness::{Federation, SOON, wait};
 use causeway_testkit::wan::Wan;
 use hickory_proto::rr::RecordType;
-use serde_json::{Value, json};
+use serde_json::json;
 
 /// Starts dc1 as the hub, and dc2 and dc3 with one address of the hub each. The spokes have no address that could be dialled.
 pub(crate) fn hub_and_spokes(name: &str, ways: impl FnOnce(SocketAddr) -> [SocketAddr; 2]) -> Federation {
     let mut federation = Federation::prepare(name, 3, 1);
     let ways = ways(SocketAddr::from(([127, 0, 0, 1], federation.node("dc1-gateway").wan)));
     let hub = federation.node("dc1-gateway");
-    let mut config: Value = serde_json::from_slice(&std::fs::read(hub.config_path()).unwrap()).unwrap();
+    let mut config = hub.config();
     config["gateway"]["advertise"] = json!(["127.0.0.1:1"]);
     config["gateway"]["peers"] = json!([]);
     hub.write_config(&config);
     for (spoke, way) in ["dc2-gateway", "dc3-gateway"].into_iter().zip(ways) {
         let node = federation.node(spoke);
-        let mut config: Value = serde_json::from_slice(&std::fs::read(node.config_path()).unwrap()).unwrap();
-        config["gateway"] = json!({"listen": "none", "lan_port": node.lan, "peers": [way.to_string()]});
-        node.write_config(&config);
+        node.edit_config(|config| {
+            config["gateway"] = json!({"listen": "none", "lan_port": node.lan, "peers": [way.to_string()]})
+        });
     }
     for node in &mut federation.nodes {
         node.start();
     }
     federation.settle();
     federation
-}
-
-fn said(agent: &Node, args: &[&str]) -> String {
-    let mut command = Command::new(causeway());
-    command.args(args).arg(format!("-http-addr=127.0.0.1:{}", agent.http)).env_remove("CONSUL_HTTP_ADDR");
-    let out = command.output().unwrap();
-    format!("{}{}", String::from_utf8_lossy(&out.stdout), String::from_utf8_lossy(&out.stderr))
 }
 
 #[test]
@@ -58,7 +50,7 @@ fn spokes_answer_each_other_through_the_hub() {
 
     // The path is shown, with the reasons against others.
     wait("the way to be shown", SOON, || {
-        let (list, reason) = (said(two, &["federation", "list"]), said(two, &["federation", "why", "dc3"]));
+        let (list, reason) = (two.cli(&["federation", "list"]).1, two.cli(&["federation", "why", "dc3"]).1);
         let words = ["dc3 is reached by relay via dc1", "* relay via dc1", "it tells no address that could be dialled"];
         let all = list.contains("relay via dc1") && words.iter().all(|word| reason.contains(word));
         if all { Ok(()) } else { Err(format!("{list}\n{reason}")) }

@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 use causeway_certs::authority::Authority;
 use causeway_certs::certificates::{Kind, Subject};
 use causeway_certs::material::{Files, Material};
-use causeway_testkit::harness::{Federation, Node, SOON, causeway, wait};
+use causeway_testkit::harness::{Federation, Node, SOON, causeway, wait, wait_for_log};
 use serde_json::json;
 
 const HOUR: Duration = Duration::from_secs(3600);
@@ -106,7 +106,7 @@ fn an_end_is_told_wherever_operators_look() {
         let last = text.lines().last().unwrap_or_default();
         if last.starts_with(&format!("Warning: dc1-agent: {words}")) { Ok(()) } else { Err(text) }
     });
-    wait("the log", SOON, || if agent.log().contains(words) { Ok(()) } else { Err(agent.log()) });
+    wait_for_log(words, || agent.log());
     wait("the metrics", SOON, || {
         let text = agent.get("/v1/agent/metrics?format=prometheus").text();
         let named = ["causeway_certificate_seconds_left", "causeway_authority_seconds_left"];

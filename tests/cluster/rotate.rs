@@ -6,11 +6,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use causeway_testkit::harness::dns::query_at;
-use causeway_testkit::harness::{Dir, SOON, causeway, wait};
+use causeway_testkit::harness::{Dir, SOON, causeway, printed, wait, wait_for_log};
 use hickory_proto::rr::RecordType;
 use serde_json::Value;
 
-use crate::secure_setup::{Running, agent, ip, said, shell, told};
+use crate::secure_setup::{Running, agent, ip, shell, told};
 
 /// All configuration files below a folder, with their text.
 fn settings(dir: &Path) -> Vec<(PathBuf, String)> {
@@ -46,7 +46,7 @@ fn secrets_of_all_datacenters_are_replaced_from_one_place() {
     std::os::unix::fs::symlink(causeway(), bin.join("causeway")).unwrap();
     let create = format!("causeway federation create dc1={}:8443 dc2={}:8443", ip(11), ip(12));
     let made = shell(&bin, &one, &create).output().unwrap();
-    assert!(made.status.success(), "{}", said(&made));
+    assert!(made.status.success(), "{}", printed(&made));
     fs::rename(one.join("dc2"), two.join("dc2")).unwrap();
     let first = Running::start(&bin, &one, "causeway agent -config-dir dc1");
     let second = Running::start(&bin, &two, "causeway agent -config-dir dc2");
@@ -54,13 +54,13 @@ fn secrets_of_all_datacenters_are_replaced_from_one_place() {
     // Repeats a command until it succeeds: after any interruption it continues where it stopped.
     let run = |line: &str| {
         wait(line, SOON, || match cli(line) {
-            out if out.status.success() => Ok(said(&out)),
-            out => Err(format!("{}\n{}\n{}", said(&out), first.log(), second.log())),
+            out if out.status.success() => Ok(printed(&out)),
+            out => Err(format!("{}\n{}\n{}", printed(&out), first.log(), second.log())),
         })
     };
     let works = || run("causeway kv put -datacenter dc2 hello world && causeway kv get -datacenter dc2 hello");
     works();
-    let web = agent(&bin, &one, &dir.0, &ip(13), &|line| said(&cli(line)));
+    let web = agent(&bin, &one, &dir.0, &ip(13), &|line| printed(&cli(line)));
     run("causeway catalog nodes -service web | grep web-1");
     // As docs/deploying.md describes.
     for line in told("To publish all services and nodes:\n\n```sh\n", "\n```").lines() {
@@ -84,7 +84,7 @@ fn secrets_of_all_datacenters_are_replaced_from_one_place() {
     // A server's tokens have only the rights that it needs.
     for token in &before[1][1][..2] {
         let more = format!("CONSUL_HTTP_TOKEN={token} causeway acl token create -policy-name global-management");
-        wait("it to be refused", SOON, || match said(&cli(&format!("unset CONSUL_HTTP_TOKEN_FILE; {more}"))) {
+        wait("it to be refused", SOON, || match printed(&cli(&format!("unset CONSUL_HTTP_TOKEN_FILE; {more}"))) {
             text if text.contains("Permission denied") => Ok(()),
             text => Err(text),
         });
@@ -101,7 +101,7 @@ fn secrets_of_all_datacenters_are_replaced_from_one_place() {
     gone(&old(1));
     for token in old(1) {
         let ask = format!("unset CONSUL_HTTP_TOKEN_FILE; CONSUL_HTTP_TOKEN={token} causeway kv get hello");
-        wait("an old token to be refused", SOON, || match said(&cli(&ask)) {
+        wait("an old token to be refused", SOON, || match printed(&cli(&ask)) {
             text if text.contains("403") => Ok(()),
             text => Err(text),
         });
@@ -124,7 +124,7 @@ fn secrets_of_all_datacenters_are_replaced_from_one_place() {
     let second = Running::start(&bin, &two, "causeway agent -config-dir dc2");
     wait("the second datacenter", SOON, || match cli("causeway kv get -datacenter dc2 hello") {
         out if out.status.success() => Ok(()),
-        out => Err(format!("{}\n{}", said(&out), second.log())),
+        out => Err(format!("{}\n{}", printed(&out), second.log())),
     });
 }
 
@@ -142,7 +142,7 @@ impl Site {
         fs::create_dir_all(&bin).unwrap();
         std::os::unix::fs::symlink(causeway(), bin.join("causeway")).unwrap();
         let made = shell(&bin, &dir.0, create).output().unwrap();
-        assert!(made.status.success(), "{}", said(&made));
+        assert!(made.status.success(), "{}", printed(&made));
         let server = Running::start(&bin, &dir.0, "causeway agent -config-dir dc1");
         let site = Self { server, bin, dir };
         site.run("causeway kv put hello world");
@@ -152,7 +152,7 @@ impl Site {
     /// Runs a command with the operator's credentials. Returns its output, as an error if it failed.
     pub(super) fn cli(&self, line: &str) -> Result<String, String> {
         let out = shell(&self.bin, &self.dir.0, &format!(". dc1/env && {line}")).output().unwrap();
-        if out.status.success() { Ok(said(&out)) } else { Err(said(&out)) }
+        if out.status.success() { Ok(printed(&out)) } else { Err(printed(&out)) }
     }
 
     /// As [`Site::cli`], repeated until it succeeds.
@@ -268,8 +268,8 @@ fn an_authority_whose_key_is_kept_elsewhere_is_replaced_as_the_command_says() {
     let mut count = 0;
     for pair in lines.windows(2).filter(|pair| pair[0].starts_with("causeway tls cert create")) {
         let out = shell(&site.bin, &made, &format!("{} {flags}", pair[0])).output().unwrap();
-        assert!(out.status.success(), "{}", said(&out));
-        let out = said(&out);
+        assert!(out.status.success(), "{}", printed(&out));
+        let out = printed(&out);
         let files = out.lines().filter_map(|line| line.strip_prefix("==> Saved "));
         let places = pair[1].strip_prefix("for ").unwrap().split(" and ");
         for (file, place) in files.zip(places) {
@@ -305,17 +305,14 @@ fn a_gateway_that_holds_up_the_rotation_says_so_at_once() {
     let log = site.dir.0.join("rotation");
     fs::create_dir_all(&log).unwrap();
     let mut rotation = Running::start(&site.bin, &log, &format!("sh -c 'cd .. && . dc1/env && exec {rotate}'"));
-    let there = |line: &str| said(&shell(&site.bin, &two, &format!(". dc2/env && {line}")).output().unwrap());
+    let there = |line: &str| printed(&shell(&site.bin, &two, &format!(". dc2/env && {line}")).output().unwrap());
     for line in ["causeway federation status", "causeway federation doctor dc1"] {
         wait("its operators to be told", SOON, || match there(line) {
             text if text.contains("signs with the key of the old certificate authority") => Ok(()),
             text => Err(format!("{text}\n{}", second.log())),
         });
     }
-    wait("a line in its log", SOON, || match second.log() {
-        log if log.contains("put the new key into dc2/ca-key.pem") => Ok(()),
-        log => Err(log),
-    });
+    wait_for_log("put the new key into dc2/ca-key.pem", || second.log());
 
     // As the messages say.
     fs::copy(&new, &copy).unwrap();

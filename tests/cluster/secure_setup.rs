@@ -7,9 +7,9 @@
 use std::fs;
 use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Output, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
 
-use causeway_testkit::harness::{Dir, SOON, causeway, wait};
+use causeway_testkit::harness::{Dir, SOON, causeway, printed, wait, wait_for_log};
 use serde_json::{Value, json};
 
 /// Port of the gateways; 443 needs root.
@@ -55,10 +55,6 @@ pub(super) fn shell(bin: &Path, dir: &Path, line: &str) -> Command {
     command
 }
 
-pub(super) fn said(out: &Output) -> String {
-    format!("{}{}", String::from_utf8_lossy(&out.stdout), String::from_utf8_lossy(&out.stderr))
-}
-
 /// A loopback address that only this test process uses.
 pub(super) fn ip(host: u32) -> String {
     format!("127.{}.{}.{host}", 1 + std::process::id() / 250 % 250, 1 + std::process::id() % 250)
@@ -96,7 +92,7 @@ fn five_lines_of_the_readme_let_nobody_in_who_does_not_belong() {
 
     let at = |host| format!("{}:{GATEWAY}", ip(host));
     let made = run(&one, &create.replace("10.1.0.1", &at(1)).replace("10.2.0.1", &at(2)));
-    assert!(made.status.success(), "{}", said(&made));
+    assert!(made.status.success(), "{}", printed(&made));
     // Certificates that no configuration names would never be renewed.
     let text = |name: &str| fs::read_to_string(one.join("dc1").join(name)).unwrap();
     let settings = text("server.json") + &text("env");
@@ -107,42 +103,39 @@ fn five_lines_of_the_readme_let_nobody_in_who_does_not_belong() {
     let _secondary = Running::start(&bin, &two, second);
     // Before its first link dc2 knows no token, and is told how to find out why there is none.
     let doctor = "causeway federation doctor -config-dir";
-    let refused = wait("a refusal", SOON, || match said(&run(&two, ". dc2/env && causeway federation doctor")) {
+    let refused = wait("a refusal", SOON, || match printed(&run(&two, ". dc2/env && causeway federation doctor")) {
         text if text.contains("403") => Ok(text),
         text => Err(text),
     });
     assert!(refused.contains(doctor), "{refused}");
     let alone = run(&two, &format!("{doctor} dc2"));
-    let text = said(&alone);
+    let text = printed(&alone);
     assert!(alone.status.code() == Some(2) && text.contains(&at(1)) && text.contains("no gateway listens"), "{text}");
     let primary = Running::start(&bin, &one, first);
     wait("the way to dc1 to pass", SOON, || match run(&two, &format!("{doctor} dc2")) {
         out if out.status.success() => Ok(()),
-        out => Err(said(&out)),
+        out => Err(printed(&out)),
     });
     let done = wait("the last line", SOON, || match run(&one, &format!("{env} && {last}")) {
-        out if out.status.success() => Ok(said(&out)),
-        out => Err(format!("{}\n{}", said(&out), primary.log())),
+        out if out.status.success() => Ok(printed(&out)),
+        out => Err(format!("{}\n{}", printed(&out), primary.log())),
     });
     assert!(done.contains("Success"), "{done}");
     let https = format!("https=[{}:8501]", ip(1));
-    wait("the log to say where HTTPS listens", SOON, || match primary.log() {
-        log if log.contains(&https) => Ok(()),
-        log => Err(log),
-    });
+    wait_for_log(&https, || primary.log());
 
     // Control: the federation's own credentials work.
     let here = |dir: &Path, dc: &str, line: &str| run(dir, &format!(". {dc}/env && {line}"));
     let ask = |more: &str| {
-        ["dc1", "dc2"].map(|dc| said(&here(&one, "dc1", &format!("{more} causeway kv get -datacenter {dc} hello"))))
+        ["dc1", "dc2"].map(|dc| printed(&here(&one, "dc1", &format!("{more} causeway kv get -datacenter {dc} hello"))))
     };
     assert_eq!(ask("")[1], "world\n");
-    wait("dc2 to know its own token", SOON, || match said(&here(&two, "dc2", "causeway kv get hello")) {
+    wait("dc2 to know its own token", SOON, || match printed(&here(&two, "dc2", "causeway kv get hello")) {
         text if text == "world\n" => Ok(()),
         text => Err(text),
     });
     let elsewhere = format!("bash -c '. {}/dc2/env && causeway kv get hello'", two.display());
-    assert_eq!(said(&run(&strange, &elsewhere)), "world\n", "from another directory");
+    assert_eq!(printed(&run(&strange, &elsewhere)), "world\n", "from another directory");
     // An unknown token, then none.
     let made_up = "unset CONSUL_HTTP_TOKEN_FILE; CONSUL_HTTP_TOKEN=9f2b7c1e-0000-4000-8000-000000000001";
     assert!(
@@ -154,7 +147,7 @@ fn five_lines_of_the_readme_let_nobody_in_who_does_not_belong() {
     assert!(ask(none).iter().all(|text| text.contains("403") && text.contains("Permission denied")), "{:?}", ask(none));
     // No certificate, then one of another authority. Plain HTTP is closed.
     let made = run(&strange, &format!("causeway federation create dc3={} dc1={}", at(4), at(1)));
-    assert!(made.status.success(), "{}", said(&made));
+    assert!(made.status.success(), "{}", printed(&made));
     let no_certificate = "unset CONSUL_CLIENT_CERT CONSUL_CLIENT_KEY;";
     let file = |name: &str| strange.join(format!("dc1/dc1-cli-consul-0{name}.pem")).display().to_string();
     let other = format!("CONSUL_CLIENT_CERT={} CONSUL_CLIENT_KEY={}", file(""), file("-key"));
@@ -176,30 +169,27 @@ fn five_lines_of_the_readme_let_nobody_in_who_does_not_belong() {
     );
     let _other_site = Running::start(&bin, &strange, "causeway agent -config-dir dc3");
     // Meanwhile a legitimate agent joins, with its folder and a token.
-    let agents = self::agent(&bin, &one, &dir.0, &ip(5), &|line| said(&here(&one, "dc1", line)));
+    let agents = self::agent(&bin, &one, &dir.0, &ip(5), &|line| printed(&here(&one, "dc1", line)));
     for list in ["causeway catalog nodes", "causeway members"] {
-        wait("the agent that belongs", SOON, || match said(&here(&one, "dc1", list)) {
+        wait("the agent that belongs", SOON, || match printed(&here(&one, "dc1", list)) {
             text if text.contains(&ip(5)) => Ok(()),
             text => Err(format!("{text}\n{}", agents.log())),
         });
     }
-    wait("its service", SOON, || match said(&here(&one, "dc1", "causeway catalog nodes -service web")) {
+    wait("its service", SOON, || match printed(&here(&one, "dc1", "causeway catalog nodes -service web")) {
         text if text.contains(&ip(5)) => Ok(()),
         text => Err(format!("{text}\n{}", agents.log())),
     });
-    wait("the word that its key is not known", SOON, || match other_key.log() {
-        log if log.contains("No installed keys could decrypt the message") => Ok(()),
-        log => Err(log),
-    });
+    wait_for_log("No installed keys could decrypt the message", || other_key.log());
     wait("the word that its authority is not known", SOON, || {
-        match said(&here(&strange, "dc3", "causeway federation doctor")) {
+        match printed(&here(&strange, "dc3", "causeway federation doctor")) {
             text if text.contains("FAIL") && text.contains("UnknownIssuer") => Ok(()),
             text => Err(text),
         }
     });
-    let members = said(&here(&one, "dc1", "causeway members"));
+    let members = printed(&here(&one, "dc1", "causeway members"));
     assert!(!members.contains(&ip(3)) && members.contains(&ip(1)), "{members}");
-    let sites = said(&here(&one, "dc1", "causeway federation list"));
+    let sites = printed(&here(&one, "dc1", "causeway federation list"));
     assert!(!sites.contains("dc3") && sites.contains("dc2"), "{sites}");
 }
 

@@ -121,8 +121,7 @@ fn what_was_saved_comes_back() {
     let exports = serde_json::json!({"to": "dc1", "services": ["*"], "kv": ["*"]});
     let snapshots = serde_json::json!({"to": "dc1", "methods": ["snapshot"], "operations": ["write"]});
     for node in federation.nodes.iter().filter(|n| n.dc == "dc2" && n.part == causeway_testkit::harness::Part::Server) {
-        let mut config: serde_json::Value =
-            serde_json::from_slice(&std::fs::read(node.config_path()).unwrap()).unwrap();
+        let mut config: serde_json::Value = node.config();
         config["exports"] = serde_json::json!([exports, snapshots]);
         node.write_config(&config);
         node.put("/v1/agent/reload", "").ok().unwrap();

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::{Command, Output, Stdio};
 use std::time::Instant;
 
-use causeway_testkit::harness::{Dir, Federation, Part, SOON, causeway, free_port, wait};
+use causeway_testkit::harness::{Dir, Federation, Part, SOON, causeway, free_port, printed, wait};
 use serde_json::{Value, json};
 
 fn agent(config: &Path) -> Output {
@@ -176,7 +176,7 @@ fn a_data_directory_of_another_node_or_a_damaged_one_is_refused_untouched() {
 fn two_processes_never_share_a_data_directory() {
     let site = Federation::start("shared", 1, 1);
     let server = site.nodes.iter().find(|n| n.part == Part::Server).unwrap();
-    let mut config: Value = serde_json::from_slice(&fs::read(server.config_path()).unwrap()).unwrap();
+    let mut config = server.config();
     config["ports"] = json!({"dns": free_port(), "http": free_port(), "serf_lan": free_port(), "server": free_port()});
     let path = server.dir.join("second.json");
     fs::write(&path, config.to_string()).unwrap();
@@ -326,7 +326,7 @@ fn scripts_run_only_where_the_configuration_says_so() {
 fn flags_work_with_one_dash_and_two_and_errors_help() {
     let run = |args: &[&str]| {
         let out = Command::new(causeway()).args(args).output().unwrap();
-        let text = String::from_utf8_lossy(&out.stdout).into_owned() + &String::from_utf8_lossy(&out.stderr);
+        let text = printed(&out);
         (out.status.code().unwrap(), text)
     };
     assert_eq!(run(&["version"]).0, 0);

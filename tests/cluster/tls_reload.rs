@@ -123,7 +123,7 @@ fn der(path: &Path) -> Vec<u8> {
 }
 
 fn change(node: &Node, more: &Value) {
-    let mut config: Value = serde_json::from_slice(&fs::read(node.config_path()).unwrap()).unwrap();
+    let mut config = node.config();
     for (key, value) in more.as_object().unwrap() {
         config[key] = value.clone();
     }
@@ -242,7 +242,7 @@ fn a_reload_takes_up_tls_and_drops_no_connection() {
 
     // An invalid setting is refused together with all other changes of the file.
     let ttl = |node: &Node| node.lookup("dc1-server-1.node.consul.", RecordType::A).ttl;
-    let good: Value = serde_json::from_slice(&fs::read(server.config_path()).unwrap()).unwrap();
+    let good = server.config();
     for (bad, wanted) in [
         (json!({"key_file": second_key}), "does not belong to the certificate"),
         (json!({"ca_file": at("nothing.pem")}), "cannot be read"),
@@ -263,7 +263,7 @@ fn a_reload_takes_up_tls_and_drops_no_connection() {
     // Switching TLS on or off needs a restart, and the log says so.
     server.write_config(&good);
     change(server, &json!({"ca_file": "", "cert_file": "", "key_file": "", "verify_incoming": false}));
-    let mut without: Value = serde_json::from_slice(&fs::read(server.config_path()).unwrap()).unwrap();
+    let mut without = server.config();
     without["ports"]["https"] = json!(-1);
     server.write_config(&without);
     server.put("/v1/agent/reload", "").ok().unwrap();

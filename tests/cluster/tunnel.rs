@@ -30,9 +30,7 @@ fn service() -> (u16, mpsc::Receiver<Result<(), ErrorKind>>) {
 
 fn export(federation: &Federation, exports: &Value) {
     for node in federation.nodes.iter().filter(|n| n.dc == "dc2" && n.part == Part::Server) {
-        let mut config: Value = serde_json::from_slice(&std::fs::read(node.config_path()).unwrap()).unwrap();
-        config["exports"] = exports.clone();
-        node.write_config(&config);
+        node.edit_config(|config| config["exports"] = exports.clone());
         node.put("/v1/agent/reload", "").ok().unwrap();
     }
 }

@@ -36,22 +36,12 @@ fn prepare(name: &str, servers: usize) -> Federation {
     federation
 }
 
-fn ask(node: &Node, method: &str, path: &str, token: &str, body: &str) -> http::Answer {
-    http::request_with(
-        node.http,
-        method,
-        path,
-        &[("X-Consul-Token", token)][..usize::from(!token.is_empty())],
-        body.as_bytes(),
-    )
-}
-
 /// Stores something of every kind that nodes persist.
 fn fill(federation: &Federation) {
     let agent = federation.agent("dc1");
     let write = |method: &str, path: &str, body: Value| {
         let body = body.as_str().map_or_else(|| body.to_string(), str::to_owned);
-        wait(path, SOON, || ask(agent, method, path, ROOT, &body).ok()?.json().or(Ok(Value::Null)))
+        wait(path, SOON, || agent.request(method, path, ROOT, &body).ok()?.json().or(Ok(Value::Null)))
     };
     for n in 0..50 {
         write("PUT", &format!("/v1/kv/app/{n:02}?flags={n}"), json!(format!("value {n}")));
@@ -85,15 +75,15 @@ fn web(at: &Node, dc: &str) {
 
 /// Asserts that everything stored by [`fill`] is there.
 fn is_whole(agent: &Node) {
-    let read = |path: &str| wait(path, SOON, || ask(agent, "GET", path, "", "").json());
+    let read = |path: &str| wait(path, SOON, || agent.request("GET", path, "", "").json());
     assert_eq!(read("/v1/kv/app/?keys").as_array().map(Vec::len), Some(49));
     let key = &read("/v1/kv/app/42")[0];
     assert_eq!((key["Flags"].as_u64(), key["Value"].as_str()), (Some(42), Some("dmFsdWUgNDI=")));
     let holder = read("/v1/kv/lock")[0]["Session"].clone();
     assert_eq!(read(&format!("/v1/session/info/{}", holder.as_str().unwrap()))[0]["Name"], "holder");
-    let own = ask(agent, "GET", "/v1/acl/token/self", SECRET, "").json().unwrap();
+    let own = agent.request("GET", "/v1/acl/token/self", SECRET, "").json().unwrap();
     assert_eq!(own["Policies"][0]["Name"], "ops");
-    assert_eq!(ask(agent, "PUT", "/v1/kv/app/new", SECRET, "1").code, 403, "its rules hold");
+    assert_eq!(agent.request("PUT", "/v1/kv/app/new", SECRET, "1").code, 403, "its rules hold");
     let found = read("/v1/query/nearest/execute");
     assert_eq!((found["Service"].as_str(), found["Nodes"].as_array().map(Vec::len)), (Some("web"), Some(1)));
     assert_eq!(read("/v1/config/service-resolver/web")["Failover"]["*"]["Datacenters"][0], "dc2");
@@ -151,7 +141,7 @@ fn data_of_a_release_is_kept() {
     federation.settle();
     fill(&federation);
     is_whole(federation.agent("dc1"));
-    let saved = ask(federation.agent("dc1"), "GET", "/v1/snapshot", ROOT, "");
+    let saved = federation.agent("dc1").request("GET", "/v1/snapshot", ROOT, "");
     assert_eq!(saved.code, 200);
     let directory = federation.node("dc1-gateway").dir.join("data/wan-sites.pb");
     wait("what the gateway keeps", SOON, || directory.exists().then_some(()).ok_or_else(String::new));

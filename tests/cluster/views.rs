@@ -11,16 +11,10 @@ use causeway_testkit::wan::{Wan, Way};
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::rdata::opt::{EdnsCode, EdnsOption};
 use hickory_proto::rr::{Name, RecordType};
-use serde_json::{Value, json};
+use serde_json::json;
 
 const WEB: &str = "/v1/health/service/web?dc=dc2";
 const CUT: &str = "Remote DC has no server currently reachable: no link to dc2 for ";
-
-fn change(node: &Node, how: impl FnOnce(&mut Value)) {
-    let mut config: Value = serde_json::from_slice(&std::fs::read(node.config_path()).unwrap()).unwrap();
-    how(&mut config);
-    node.write_config(&config);
-}
 
 /// A DNS response: code, TTLs, and the extended DNS error (RFC 8914) with its text.
 struct DnsResponse {
@@ -74,8 +68,8 @@ fn remote_answers_cost_one_stream_come_in_one_way_and_go_on_through_a_cut() {
     let target = SocketAddr::from(([127, 0, 0, 1], federation.node("dc1-gateway").wan));
     let wan = runtime.block_on(Wan::to(target));
     // dc2 can only dial out, and only through the WAN emulator.
-    change(federation.node("dc1-gateway"), |c| c["gateway"]["advertise"] = json!([wan.addr.to_string()]));
-    change(federation.node("dc2-gateway"), |c| {
+    federation.node("dc1-gateway").edit_config(|c| c["gateway"]["advertise"] = json!([wan.addr.to_string()]));
+    federation.node("dc2-gateway").edit_config(|c| {
         c["gateway"]["listen"] = json!("none");
         c["gateway"]["peers"] = json!([wan.addr.to_string()]);
     });
@@ -193,7 +187,7 @@ fn remote_answers_cost_one_stream_come_in_one_way_and_go_on_through_a_cut() {
     });
 
     // Beyond `stale_if_unreachable`.
-    change(here, |c| c["federation"] = json!({"stale_if_unreachable": "1s"}));
+    here.edit_config(|c| c["federation"] = json!({"stale_if_unreachable": "1s"}));
     here.put("/v1/agent/reload", "").ok().unwrap();
     let old = wait("too old for HTTP", SOON, || {
         let old = here.get(&format!("{WEB}&stale"));
@@ -203,7 +197,7 @@ fn remote_answers_cost_one_stream_come_in_one_way_and_go_on_through_a_cut() {
     assert!(old.text().contains("stale_if_unreachable"), "{}", old.text());
     let told = dig(here, "web.service.dc2.consul.").unwrap();
     assert_eq!((told.code, told.ede.map(|(code, _)| code)), (ResponseCode::ServFail, Some(23)));
-    change(here, |c| c["federation"] = json!({"stale_if_unreachable": "72h"}));
+    here.edit_config(|c| c["federation"] = json!({"stale_if_unreachable": "72h"}));
     here.put("/v1/agent/reload", "").ok().unwrap();
     assert_eq!(dig(here, "web.service.dc2.consul.").unwrap().code, ResponseCode::NoError);
 

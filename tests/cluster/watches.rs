@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::mpsc;
 
-use causeway_testkit::harness::{Federation, Node, Part, SOON, wait};
+use causeway_testkit::harness::{Federation, Node, Part, SOON, printed, wait, wait_for_exit};
 use serde_json::{Value, json};
 
 fn lines(path: &Path) -> Vec<Value> {
@@ -25,9 +25,7 @@ fn last(what: &str, path: &Path, good: impl Fn(&Value) -> bool) -> Value {
 }
 
 fn watches(node: &Node, more: &[Value]) {
-    let mut config: Value = serde_json::from_slice(&fs::read(node.config_path()).unwrap()).unwrap();
-    config["watches"] = more.into();
-    node.write_config(&config);
+    node.edit_config(|config| config["watches"] = more.into());
 }
 
 /// HTTP server that forwards the headers and the body of each request.
@@ -66,7 +64,7 @@ fn handlers_run_when_something_changes() {
     let mut federation = Federation::prepare("watches", 1, 1);
     let dir = federation.dir.0.clone();
     // A third machine, for monitoring.
-    let mut config: Value = serde_json::from_slice(&fs::read(federation.agent("dc1").config_path()).unwrap()).unwrap();
+    let mut config = federation.agent("dc1").config();
     let boxes = Node::new("box", "dc1", Part::Agent, &dir);
     for (key, port) in [("serf_lan", boxes.serf), ("http", boxes.http), ("dns", boxes.dns), ("server", boxes.rpc)] {
         config["ports"][key] = json!(port);
@@ -193,7 +191,7 @@ fn the_command() {
     };
     let run = |args: &[&str]| {
         let out = watch(args).output().unwrap();
-        (out.status.code(), String::from_utf8_lossy(&out.stdout).into_owned() + &String::from_utf8_lossy(&out.stderr))
+        (out.status.code(), printed(&out))
     };
     assert_eq!(run(&["-type", "key", "-key", "a"]), (Some(0), "null\n".into()));
     agent.put("/v1/kv/a", "x<y");
@@ -228,6 +226,6 @@ fn the_command() {
     last("the next", &out, |v| v["Value"] == "eg==");
     assert_eq!(lines(&out).len(), 2);
     causeway_testkit::harness::signal(&running, "TERM");
-    let status = wait("its end", SOON, || running.try_wait().unwrap().ok_or_else(|| "runs".to_owned()));
+    let status = wait_for_exit("its end", &mut running);
     assert_eq!(status.code(), Some(0));
 }

@@ -5,7 +5,8 @@ use std::io::Write;
 use std::process::{Child, Command, Stdio};
 use std::sync::LazyLock;
 
-use causeway_testkit::harness::{self, Node, SOON, wait};
+use causeway_testkit::harness;
+use causeway_testkit::harness::{Node, wait_for_exit};
 use causeway_testkit::subject::{self, Subject};
 use regex::Regex;
 
@@ -77,10 +78,7 @@ pub fn run(subject: &Subject, node: &Node, line: &str, input: &str) -> String {
     let _ = stdin.write_all(input.as_bytes());
     drop(stdin);
     let streams = [read(child.stdout.take().unwrap()), read(child.stderr.take().unwrap())];
-    let code = wait(line, SOON, || match child.try_wait().unwrap() {
-        Some(status) => Ok(status.code()),
-        None => Err("it runs still".into()),
-    });
+    let code = wait_for_exit(line, &mut child).code();
     // Difference `later-fields`.
     let later: &[&str] = match line.contains("auth-method list") {
         true => &["MaxTokenTTL", "TokenLocality"],

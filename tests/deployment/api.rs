@@ -6,7 +6,7 @@ mod self_signed;
 
 use std::fs;
 
-use causeway_testkit::harness::{SOON, wait};
+use causeway_testkit::harness::wait_for_log;
 use serde_json::{Value, json};
 
 use crate::fixture::{Deployment, printed, succeeded};
@@ -27,7 +27,7 @@ fn writes_without_effect_say_so_in_the_response_the_output_and_the_log() {
         let answer = agent.put(path, &token, &body.to_string()).ok().unwrap();
         assert_eq!(answer.text().trim(), response);
         assert!(answer.header("x-causeway-notice").is_some_and(|text| text.contains(notice)), "{:?}", answer.headers);
-        wait("the log line", SOON, || agent.log().contains(notice).then_some(()).ok_or_else(|| notice.to_owned()));
+        wait_for_log(notice, || agent.log());
     }
 
     let effective = json!({ "Kind": "service-resolver", "Name": "api-idle", "Failover": { "*": { "Nearest": true } } });

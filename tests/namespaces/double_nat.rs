@@ -3,7 +3,7 @@
 use std::fs;
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream, UdpSocket};
-use std::process::{Command, Output};
+use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use causeway_testkit::harness::http::Answer;
 use causeway_testkit::harness::{
-    Federation, Node, Part, SOON, causeway, http, is_borrowed, pause, settings_elsewhere, wait,
+    Federation, Node, Part, SOON, causeway, http, is_borrowed, pause, printed, settings_elsewhere, wait,
 };
 use causeway_testkit::lab::{Lab, Space, enter};
 use hickory_proto::rr::RecordType;
@@ -47,10 +47,6 @@ fn pass(time: Duration) {
     }
 }
 
-fn said(out: &Output) -> String {
-    format!("{}{}", String::from_utf8_lossy(&out.stdout), String::from_utf8_lossy(&out.stderr))
-}
-
 /// The path to another datacenter in a response of `/v1/federation/sites`, if the gateway has a link of its own.
 fn path_in(sites: &Answer, other: &str) -> Result<String, String> {
     let sites = sites.json()?;
@@ -75,7 +71,7 @@ impl World {
         let federation = Federation::prepare("namespaces", 3, 1);
         let certs = federation.dir.0.join("certs");
         let gateway = federation.node("dc1-gateway");
-        let mut config: Value = serde_json::from_slice(&fs::read(gateway.config_path()).unwrap()).unwrap();
+        let mut config = gateway.config();
         config["gateway"]["listen"] = json!(Lab::HUB);
         config["gateway"]["ca_key_file"] = json!(certs.join("consul-agent-ca-key.pem"));
         gateway.write_config(&config);
@@ -125,8 +121,8 @@ impl World {
         let mut command = Command::new(causeway());
         command.args(args).env_remove("CONSUL_HTTP_ADDR");
         let out = self.space(node).within(|| command.output()).unwrap();
-        assert!(out.status.success(), "{args:?}: {}", said(&out));
-        said(&out).trim().to_owned()
+        assert!(out.status.success(), "{args:?}: {}", printed(&out));
+        printed(&out).trim().to_owned()
     }
 
     /// The path by which a datacenter's gateway reaches another datacenter.
@@ -446,7 +442,7 @@ fn refuses_tokens_and_certificates(world: &mut World) {
             let mut command = Command::new(causeway());
             command.args(["federation", "join", token, &format!("-out={}", out.display())]);
             let outcome = world.space(dc).within(|| command.output()).unwrap();
-            assert!(!outcome.status.success() && said(&outcome).contains(words), "{dc}: {}", said(&outcome));
+            assert!(!outcome.status.success() && printed(&outcome).contains(words), "{dc}: {}", printed(&outcome));
             assert!(!out.exists(), "{} was left behind", out.display());
         }
     }
@@ -457,10 +453,9 @@ fn refuses_tokens_and_certificates(world: &mut World) {
     fs::create_dir_all(&foreign).unwrap();
     for args in [&["tls", "ca", "create"][..], &["tls", "cert", "create", "-gateway", "-dc", "dc2"]] {
         let out = Command::new(causeway()).args(args).current_dir(&foreign).output().unwrap();
-        assert!(out.status.success(), "{}", said(&out));
+        assert!(out.status.success(), "{}", printed(&out));
     }
-    let written = fs::read(world.federation.node("dc2-gateway").config_path()).unwrap();
-    let base: Value = serde_json::from_slice(&written).unwrap();
+    let base = world.federation.node("dc2-gateway").config();
     // `liar` has the certificate of dc2 and claims to be dc4; `stranger` has one of another authority and claims to be dc2.
     for (name, dc) in [("liar", "dc4"), ("stranger", "dc2")] {
         let mut impostor = Node::new(name, dc, Part::Gateway, &dir);
@@ -503,11 +498,9 @@ fn refuses_tokens_and_certificates(world: &mut World) {
 /// The hub has two gateways. Each in turn is killed, so the one that carries the reads is, too.
 fn survives_killed_gateways(world: &mut World) {
     let first = world.federation.node("dc1-gateway");
-    let mut config: Value = serde_json::from_slice(&fs::read(first.config_path()).unwrap()).unwrap();
+    let mut config = first.config();
     let second = Node::new("dc1-second", "dc1", Part::Gateway, &world.federation.dir.0);
-    config["node_name"] = json!(second.name);
-    config["data_dir"] = json!(second.dir.join("data"));
-    config["ports"] = json!({"serf_lan": second.serf, "http": second.http, "dns": second.dns, "server": second.rpc});
+    second.set_identity(&mut config);
     config["retry_join"] = json!([format!("127.0.0.1:{}", world.federation.node("dc1-server-1").serf)]);
     config["gateway"] = json!({"listen": Lab::SECOND, "lan_port": second.lan});
     second.write_config(&config);
@@ -557,11 +550,8 @@ fn balance(world: &World, to: &[&str]) {
 /// Three gateways share one address. Each is linked to, and each in turn is killed and restarted.
 fn shares_one_address(world: &mut World) {
     let third = Node::new("dc1-third", "dc1", Part::Gateway, &world.federation.dir.0);
-    let second = fs::read(world.federation.node("dc1-second").config_path()).unwrap();
-    let mut config: Value = serde_json::from_slice(&second).unwrap();
-    config["node_name"] = json!(third.name);
-    config["data_dir"] = json!(third.dir.join("data"));
-    config["ports"] = json!({"serf_lan": third.serf, "http": third.http, "dns": third.dns, "server": third.rpc});
+    let mut config = world.federation.node("dc1-second").config();
+    third.set_identity(&mut config);
     config["gateway"]["lan_port"] = json!(third.lan);
     third.write_config(&config);
     world.federation.nodes.push(third);
@@ -569,7 +559,7 @@ fn shares_one_address(world: &mut World) {
     for (name, address) in SHARING {
         world.lab.hub.ip(&format!("addr add {address}/32 dev lo"));
         let node = world.federation.node(name);
-        let mut config: Value = serde_json::from_slice(&fs::read(node.config_path()).unwrap()).unwrap();
+        let mut config = node.config();
         config["gateway"]["listen"] = json!(format!("{address}:443"));
         config["gateway"]["advertise"] = json!([Lab::HUB]);
         node.write_config(&config);
@@ -623,9 +613,7 @@ fn shares_one_address(world: &mut World) {
     world.lab.hub.nft("delete table ip gateways");
     world.lab.hub.forget();
     let node = world.federation.node("dc1-gateway");
-    let mut config: Value = serde_json::from_slice(&fs::read(node.config_path()).unwrap()).unwrap();
-    config["gateway"]["listen"] = json!(Lab::HUB);
-    node.write_config(&config);
+    node.edit_config(|config| config["gateway"]["listen"] = json!(Lab::HUB));
     world.start("dc1-gateway");
     world.await_path("dc2", "dc1", "quic");
 }

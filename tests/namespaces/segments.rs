@@ -37,14 +37,11 @@ impl Site {
         }
         router.nft(ROUTER);
         let mut federation = Federation::prepare("segments", 1, 1);
-        let pattern: Value =
-            serde_json::from_slice(&std::fs::read(federation.agent("dc1").config_path()).unwrap()).unwrap();
+        let pattern = federation.agent("dc1").config();
         for n in 2..=AGENTS {
             let node = Node::new(&format!("agent-{n}"), "dc1", Part::Agent, &federation.dir.0);
             let mut config = pattern.clone();
-            config["node_name"] = json!(node.name);
-            config["data_dir"] = json!(node.dir.join("data"));
-            config["ports"] = json!({"serf_lan": node.serf, "http": node.http, "dns": node.dns, "server": node.rpc});
+            node.set_identity(&mut config);
             node.write_config(&config);
             federation.nodes.push(node);
         }

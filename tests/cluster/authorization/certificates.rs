@@ -20,7 +20,7 @@ use prost::Message;
 use serde_json::json;
 
 use super::KEY;
-use crate::acl::{ask, bootstrap, text, token};
+use crate::acl::{bootstrap, text, token};
 use crate::tls_reload::TlsClient;
 
 fn material(federation: &Federation, dir: &Path, of: &str) -> Files {
@@ -43,7 +43,7 @@ async fn every_method_denies_all_alike_and_a_certificate_is_good_for_its_own_alo
     let federation = &federation;
     let server = federation.node("dc1-server-1");
     let root = bootstrap(server);
-    ask(server, "PUT", &format!("/v1/kv/{KEY}"), &root, "v").ok().unwrap();
+    server.request("PUT", &format!("/v1/kv/{KEY}"), &root, "v").ok().unwrap();
     let at = SocketAddr::from(([127, 0, 0, 1], server.rpc));
     let certs = federation.dir.0.join("certs");
     let channel = |of: &str| {

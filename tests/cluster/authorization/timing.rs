@@ -9,7 +9,7 @@ use rand::{RngExt, SeedableRng};
 use serde_json::json;
 
 use super::{KEY, site_at};
-use crate::acl::{ask, token};
+use crate::acl::token;
 
 const ROUNDS: usize = 100;
 
@@ -51,7 +51,7 @@ fn a_longer_time_is_found_on_a_busy_machine_and_chance_is_not() {
 fn refusals_take_alike_long() {
     let (federation, root) = site_at("warn", "gates-times", &json!({}));
     let server = federation.node("dc1-server-1");
-    ask(server, "PUT", &format!("/v1/kv/{KEY}"), &root, &"v".repeat(400_000)).ok().unwrap();
+    server.request("PUT", &format!("/v1/kv/{KEY}"), &root, &"v".repeat(400_000)).ok().unwrap();
     let (_, useless) = token(server, &root, "useless", "key \"other\" { policy = \"read\" }", &json!({}));
     let made_up = "9f2b7c1e-0000-4000-8000-00000000000d";
     let cases = [
@@ -71,7 +71,7 @@ fn refusals_take_alike_long() {
                 for case in order {
                     let (_, secret, key) = cases[case];
                     let (path, began) = (format!("/v1/kv/{key}"), Instant::now());
-                    assert_eq!(ask(node, method, &path, secret, "").code, 403);
+                    assert_eq!(node.request(method, &path, secret, "").code, 403);
                     took[case].push(began.elapsed());
                 }
             }

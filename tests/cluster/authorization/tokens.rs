@@ -9,12 +9,10 @@ use causeway_testkit::harness::{Federation, Node, Part, SOON, causeway, http, wa
 use serde_json::{Value, json};
 
 use super::site;
-use crate::acl::{ask, get, lacks, said, text, token};
+use crate::acl::{get, lacks, said, text, token};
 
 fn set(node: &Node, tokens: &Value) {
-    let mut config: Value = serde_json::from_slice(&fs::read(node.config_path()).unwrap()).unwrap();
-    config["acl"]["tokens"] = tokens.clone();
-    node.write_config(&config);
+    node.edit_config(|config| config["acl"]["tokens"] = tokens.clone());
 }
 
 /// Deprecated ACL keys of Consul before 1.4.
@@ -35,7 +33,7 @@ fn old_keys_of_access_control_mean_what_they_meant() {
     }
     let server = federation.node("dc1-server-1");
     wait("the token of acl_master_token", SOON, || get(server, "/v1/acl/tokens", root).ok().map(drop));
-    assert_eq!(ask(server, "PUT", "/v1/acl/bootstrap", "", "").code, 403, "nobody makes another one");
+    assert_eq!(server.request("PUT", "/v1/acl/bootstrap", "", "").code, 403, "nobody makes another one");
     federation.agent("dc1").serves(root);
     for node in [server, federation.agent("dc1")] {
         assert!(lacks(&get(node, "/v1/kv/a", ""), "key:read", "a"), "acl_default_policy");
@@ -62,7 +60,7 @@ fn tokens_of_the_agent_are_taken_up_by_a_reload_and_those_set_by_hand_are_kept()
     let rules = "node_prefix \"\" { policy = \"write\" } service_prefix \"\" { policy = \"read\" } key \"a\" { policy = \"read\" }";
     let (_, first) = token(server, &root, "first", rules, &json!({}));
     let (_, second) = token(server, &root, "second", "key \"a\" { policy = \"write\" }", &json!({}));
-    ask(server, "PUT", "/v1/kv/a", &root, "v").ok().unwrap();
+    server.request("PUT", "/v1/kv/a", &root, "v").ok().unwrap();
     let agent = federation.agent("dc1");
     assert_eq!(get(agent, "/v1/kv/a", "").code, 403, "there is no default token yet");
     let reload = || {
@@ -91,19 +89,19 @@ fn tokens_of_the_agent_are_taken_up_by_a_reload_and_those_set_by_hand_are_kept()
         .output()
         .unwrap();
     assert!(by_hand.status.success(), "{}", String::from_utf8_lossy(&by_hand.stderr));
-    assert_eq!(ask(agent, "PUT", "/v1/kv/a", "", "w").code, 200);
+    assert_eq!(agent.request("PUT", "/v1/kv/a", "", "w").code, 200);
     let file: BTreeMap<String, String> = serde_json::from_slice(&fs::read(&kept).unwrap()).unwrap();
     assert_eq!(file, BTreeMap::from([("default".to_owned(), second.clone())]), "that one alone");
     reload();
-    assert_eq!(ask(agent, "PUT", "/v1/kv/a", "", "x").code, 200, "over a reload");
+    assert_eq!(agent.request("PUT", "/v1/kv/a", "", "x").code, 200, "over a reload");
     let both =
         "token present in both the configuration and persisted token store, using the persisted token name=\"default\"";
     assert!(agent.log().contains(both), "{}", agent.log());
     // An invalid file changes nothing.
     set(agent, &json!({ "default": "a b", "agent": second }));
-    let refused = ask(agent, "PUT", "/v1/agent/reload", &root, "");
+    let refused = agent.request("PUT", "/v1/agent/reload", &root, "");
     assert!(refused.code == 500 && refused.text().contains("acl.tokens.default"), "{}", refused.text());
-    assert_eq!(ask(agent, "PUT", "/v1/kv/a", "", "y").code, 200);
+    assert_eq!(agent.request("PUT", "/v1/kv/a", "", "y").code, 200);
     // A token removed from the file is no longer used.
     set(agent, &json!({ "default": first }));
     reload();
@@ -112,7 +110,7 @@ fn tokens_of_the_agent_are_taken_up_by_a_reload_and_those_set_by_hand_are_kept()
     node.kill();
     node.start();
     let agent = federation.agent("dc1");
-    wait("the token over a restart", SOON, || ask(agent, "PUT", "/v1/kv/a", "", "z").ok().map(drop));
+    wait("the token over a restart", SOON, || agent.request("PUT", "/v1/kv/a", "", "z").ok().map(drop));
     for node in &federation.nodes {
         for secret in [&root, &first, &second, &mend.to_owned()] {
             assert!(!node.log().contains(secret.as_str()), "a secret in the log of {}", node.name);
@@ -126,7 +124,7 @@ fn who_waits_ends_with_the_token_and_no_check_is_taken_over() {
     let (federation, root) = site("gates-waits", &json!({}));
     let server = federation.node("dc1-server-1");
     let agent = federation.agent("dc1");
-    let register = |token: &str, body: &str| ask(agent, "PUT", "/v1/agent/service/register", token, body);
+    let register = |token: &str, body: &str| agent.request("PUT", "/v1/agent/service/register", token, body);
     wait("the agent", SOON, || {
         register(&root, r#"{"Name":"db","Check":{"CheckID":"db-check","TTL":"90s","Status":"critical"}}"#)
             .ok()
@@ -146,13 +144,13 @@ fn who_waits_ends_with_the_token_and_no_check_is_taken_over() {
     }
     assert_eq!(register(&web, r#"{"Name":"web","Check":{"CheckID":"w","TTL":"9s"}}"#).code, 200);
     let alone = r#"{"ID":"db-check","Name":"x","ServiceID":"web","TTL":"9s","Status":"passing"}"#;
-    assert_eq!(ask(agent, "PUT", "/v1/agent/check/register", &web, alone).code, 403);
+    assert_eq!(agent.request("PUT", "/v1/agent/check/register", &web, alone).code, 403);
     let check = get(agent, "/v1/agent/checks", &root).json().unwrap()["db-check"].clone();
     assert_eq!((text(&check, "ServiceName"), text(&check, "Status")), ("db".into(), "critical".into()));
 
     let rules = "agent_prefix \"\" { policy = \"read\" } event_prefix \"\" { policy = \"write\" } service \"db\" { policy = \"read\" } node_prefix \"\" { policy = \"read\" }";
     let (id, waiting) = token(server, &root, "waiting", rules, &json!({}));
-    ask(agent, "PUT", "/v1/event/fire/x", &waiting, "").ok().unwrap();
+    agent.request("PUT", "/v1/event/fire/x", &waiting, "").ok().unwrap();
     let index =
         wait("the event", SOON, || match get(agent, "/v1/event/list", &waiting).ok()?.header("x-consul-index") {
             Some(index) if index != "1" => Ok(index.to_owned()),
@@ -177,7 +175,7 @@ fn who_waits_ends_with_the_token_and_no_check_is_taken_over() {
         3.. => Ok(()),
         n => Err(format!("{n} of 3")),
     });
-    assert_eq!(ask(server, "DELETE", &format!("/v1/acl/token/{id}"), &root, "").text(), "true");
+    assert_eq!(server.request("DELETE", &format!("/v1/acl/token/{id}"), &root, "").text(), "true");
     for (path, wait) in paths.iter().zip(waits) {
         let answer = wait.join().unwrap();
         // The log stream ends, the others get the reason.
@@ -204,10 +202,10 @@ fn no_secret_is_in_logs_metrics_errors_archives_or_pages() {
             [("default", own.as_str()), ("agent", &own), ("agent_recovery", mend), ("replication", &own)]
         {
             let body = json!({ "Token": secret }).to_string();
-            ask(node, "PUT", &format!("/v1/agent/token/{which}"), &root, &body).ok().unwrap();
+            node.request("PUT", &format!("/v1/agent/token/{which}"), &root, &body).ok().unwrap();
         }
         let service = json!({ "Name": "web", "Token": own, "Port": 80, "Check": { "TTL": "9s" } }).to_string();
-        ask(node, "PUT", "/v1/agent/service/register", &own, &service).ok().unwrap();
+        node.request("PUT", "/v1/agent/service/register", &own, &service).ok().unwrap();
         for secret in secrets {
             // With each way to send a token, in valid and invalid requests.
             for path in [
@@ -224,8 +222,8 @@ fn no_secret_is_in_logs_metrics_errors_archives_or_pages() {
                 let bearer = format!("Bearer {secret}");
                 said.push(http::request_with(node.http, "PUT", path, &[("Authorization", &bearer)], b"{"));
             }
-            said.push(ask(node, "PUT", "/v1/agent/token/default", &root, &format!("{{\"Token\": \"{secret}\", ")));
-            said.push(ask(node, "PUT", "/v1/acl/token", secret, &format!("{{\"SecretID\": \"{secret}\"}}")));
+            said.push(node.request("PUT", "/v1/agent/token/default", &root, &format!("{{\"Token\": \"{secret}\", ")));
+            said.push(node.request("PUT", "/v1/acl/token", secret, &format!("{{\"SecretID\": \"{secret}\"}}")));
         }
         for path in [
             "/v1/agent/self",
@@ -253,7 +251,7 @@ fn no_secret_is_in_logs_metrics_errors_archives_or_pages() {
     }
     // A prepared query contains its token, which is shown only with write access to ACLs.
     let query = json!({ "Name": "q", "Token": own, "Service": { "Service": "web" } }).to_string();
-    ask(server, "POST", "/v1/query", &own, &query).ok().unwrap();
+    server.request("POST", "/v1/query", &own, &query).ok().unwrap();
     said.push(get(server, "/v1/query", &own));
     said.push(get(server, "/v1/query/q/explain", &own));
     assert_eq!(said.last().unwrap().header("x-consul-results-filtered-by-acls"), Some("true"));

@@ -9,7 +9,7 @@ pub mod target;
 use std::fs;
 use std::net::{Ipv4Addr, TcpListener, TcpStream, UdpSocket};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{LazyLock, Mutex};
 use std::time::{Duration, Instant};
@@ -20,6 +20,7 @@ use causeway_certs::tls_command::{self, CaOptions, CertOptions, Kind};
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
 use serde_json::{Value, json};
+use tempfile::TempDir;
 
 /// The executable under test. `CAUSEWAY_BIN` selects another build, such as an optimised one for benchmarks.
 pub fn causeway() -> &'static str {
@@ -95,6 +96,29 @@ pub fn beat(due: Instant) {
     }
 }
 
+/// Waits until a process has exited; `what` names it in the failure.
+pub fn wait_for_exit(what: &str, child: &mut Child) -> ExitStatus {
+    wait(what, SOON, || child.try_wait().unwrap().ok_or_else(|| "still running".to_owned()))
+}
+
+/// Waits until a log contains `text`; `log` reads it.
+pub fn wait_for_log(text: &str, log: impl Fn() -> String) {
+    wait(&format!("`{text}` in the log"), SOON, || match log() {
+        log if log.contains(text) => Ok(()),
+        log => Err(log),
+    });
+}
+
+/// Runs a command of the executable that needs no agent, or names one itself.
+pub fn run_cli(args: &[&str]) -> Output {
+    Command::new(causeway()).args(args).env_remove("CONSUL_HTTP_ADDR").output().unwrap()
+}
+
+/// The standard output and the standard error of a command.
+pub fn printed(output: &Output) -> String {
+    format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr))
+}
+
 /// Sets the flag when dropped, also when a test panics, so that background threads end and joining them does not hang.
 pub struct StopOnDrop<'a>(pub &'a AtomicBool);
 
@@ -105,24 +129,20 @@ impl Drop for StopOnDrop<'_> {
 }
 
 /// Temporary directory, removed on drop unless the test failed.
-pub struct Dir(pub PathBuf);
+pub struct Dir(pub PathBuf, TempDir);
 
 impl Dir {
     pub fn new(name: &str) -> Self {
-        let stamp = Instant::now();
-        let unique = format!("causeway-{name}-{}-{:x}", std::process::id(), std::ptr::from_ref(&stamp) as usize);
-        let dir = std::env::temp_dir().join(unique);
-        fs::create_dir_all(&dir).unwrap();
-        Self(dir)
+        let dir = TempDir::with_prefix(format!("causeway-{name}-")).unwrap();
+        Self(dir.path().to_owned(), dir)
     }
 }
 
 impl Drop for Dir {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            eprintln!("kept for a look: {}", self.0.display());
-        } else {
-            let _ = fs::remove_dir_all(&self.0);
+            self.1.disable_cleanup(true);
+            eprintln!("the files of the failed test are in {}", self.0.display());
         }
     }
 }
@@ -251,6 +271,25 @@ impl Node {
         self.dir.join("config.json")
     }
 
+    /// Reads the configuration file.
+    pub fn config(&self) -> Value {
+        serde_json::from_slice(&fs::read(self.config_path()).expect("a configuration file")).unwrap()
+    }
+
+    /// Changes the configuration file.
+    pub fn edit_config(&self, edit: impl FnOnce(&mut Value)) {
+        let mut config = self.config();
+        edit(&mut config);
+        self.write_config(&config);
+    }
+
+    /// Puts this node's name, data directory and ports into a copy of another node's configuration.
+    pub fn set_identity(&self, config: &mut Value) {
+        config["node_name"] = json!(self.name);
+        config["data_dir"] = json!(self.dir.join("data"));
+        config["ports"] = json!({"serf_lan": self.serf, "http": self.http, "dns": self.dns, "server": self.rpc});
+    }
+
     pub fn write_config(&self, config: &Value) {
         fs::write(self.config_path(), serde_json::to_string_pretty(config).unwrap()).unwrap();
     }
@@ -327,10 +366,7 @@ impl Node {
     pub fn terminate(&mut self) {
         if let Some(mut child) = self.child.take() {
             signal(&child, "TERM");
-            wait("the end after SIGTERM", SOON, || match child.try_wait().unwrap() {
-                Some(_) => Ok(()),
-                None => Err("still running".into()),
-            });
+            wait_for_exit("the exit after SIGTERM", &mut child);
         }
     }
 
@@ -351,6 +387,31 @@ impl Node {
         http::request(self.http, "PUT", path, body.as_bytes())
     }
 
+    /// Sends a request with a token; an empty one is not sent.
+    pub fn request(&self, method: &str, path: &str, token: &str, body: &str) -> http::Answer {
+        let headers = [("X-Consul-Token", token)];
+        let headers = &headers[..usize::from(!token.is_empty())];
+        http::request_with(self.http, method, path, headers, body.as_bytes())
+    }
+
+    /// Runs a command against this node, which a trailing `-http-addr` names. Returns the exit code and all output.
+    pub fn cli(&self, args: &[&str]) -> (Option<i32>, String) {
+        let address = format!("-http-addr=127.0.0.1:{}", self.http);
+        let output = run_cli(&[args, &[address.as_str()]].concat());
+        (output.status.code(), printed(&output))
+    }
+
+    /// As [`Node::cli`], with arguments that are separated by spaces.
+    pub fn cli_line(&self, line: &str) -> (Option<i32>, String) {
+        self.cli(&line.split(' ').collect::<Vec<_>>())
+    }
+
+    /// As [`Node::cli`], and returns whether the command succeeded instead of its exit code.
+    pub fn try_cli(&self, args: &[&str]) -> (bool, String) {
+        let (code, output) = self.cli(args);
+        (code == Some(0), output)
+    }
+
     /// Sends one DNS query. An agent answers for names that it knows at once, also while its servers are down.
     pub fn dig(&self, name: &str, kind: RecordType) -> Result<dns::Reply, String> {
         dns::query(self.dns, name, kind)
@@ -366,10 +427,8 @@ impl Node {
 
     /// Waits until the agent has found a server that answers. `token` needs the right to read nodes; an empty one is not sent.
     pub fn serves(&self, token: &str) {
-        let headers = [("X-Consul-Token", token)];
-        let headers = &headers[..usize::from(!token.is_empty())];
         wait(&format!("{} to find a server", self.name), SOON, || {
-            let nodes = http::request_with(self.http, "GET", "/v1/catalog/nodes", headers, b"").json()?;
+            let nodes = self.request("GET", "/v1/catalog/nodes", token, "").json()?;
             if nodes == json!([]) { Err("no nodes".to_owned()) } else { Ok(()) }
         });
     }
@@ -417,7 +476,7 @@ impl Federation {
     /// Adds keys to the configuration of every node. Call it before the start.
     pub fn configure(&self, more: impl Fn(&Node) -> Value) {
         for node in &self.nodes {
-            let mut config: Value = serde_json::from_slice(&fs::read(node.config_path()).unwrap()).unwrap();
+            let mut config = node.config();
             if let (Some(config), Value::Object(more)) = (config.as_object_mut(), more(node)) {
                 config.extend(more);
             }
@@ -432,7 +491,7 @@ impl Federation {
             return;
         }
         for node in &self.nodes {
-            let mut config: Value = serde_json::from_slice(&fs::read(node.config_path()).unwrap()).unwrap();
+            let mut config = node.config();
             config["limits"]["rpc_client_timeout"] = json!("120s");
             config["performance"]["rpc_hold_timeout"] = json!("60s");
             node.write_config(&config);
@@ -538,11 +597,8 @@ impl Federation {
     pub fn add_gateway(&mut self, dc: &str) {
         let first = self.node(&format!("{dc}-gateway"));
         let second = Node::new(&format!("{dc}-gateway-2"), dc, Part::Gateway, &self.dir.0);
-        let mut config: Value = serde_json::from_slice(&fs::read(first.config_path()).unwrap()).unwrap();
-        config["node_name"] = second.name.as_str().into();
-        config["data_dir"] = second.dir.join("data").to_str().into();
-        config["ports"] =
-            json!({"serf_lan": second.serf, "http": second.http, "dns": second.dns, "server": second.rpc});
+        let mut config = first.config();
+        second.set_identity(&mut config);
         config["gateway"]["listen"] = format!("127.0.0.1:{}", second.wan).into();
         config["gateway"]["lan_port"] = second.lan.into();
         second.write_config(&config);

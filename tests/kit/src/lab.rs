@@ -542,9 +542,7 @@ impl Wire {
                     Err(RecvTimeoutError::Timeout) => continue,
                     Err(RecvTimeoutError::Disconnected) => return,
                 };
-                while let Some(left) = due.checked_duration_since(Instant::now()).filter(|left| !left.is_zero()) {
-                    std::thread::park_timeout(left);
-                }
+                crate::harness::beat(due);
                 let _ = to.send_to(&packet, ("127.0.0.1", KERNEL));
             }
         });

@@ -30,13 +30,13 @@ pub struct DnsperfResult {
 
 /// Runs dnsperf with these queries (`name type`), duration and additional options. Panics if there are error responses.
 pub fn dnsperf(port: u16, questions: &[String], seconds: u32, options: &[&str]) -> DnsperfResult {
-    let file = std::env::temp_dir().join(format!("causeway-queries-{}", std::process::id()));
+    let file = tempfile::NamedTempFile::new().unwrap();
     fs::write(&file, questions.iter().map(|n| format!("{n}\n")).collect::<String>()).unwrap();
     let out = Command::new("dnsperf")
         .args(["-s", "127.0.0.1", "-p", &port.to_string(), "-c", "16", "-q", "100", "-l", &seconds.to_string()])
         .args(options)
         .arg("-d")
-        .arg(&file)
+        .arg(file.path())
         .output()
         .unwrap();
     let text = String::from_utf8_lossy(&out.stdout).into_owned();

@@ -1,7 +1,5 @@
 //! The product under test: servers and agents of Causeway or Consul, in the same topology and with the same names.
 
-use std::fs;
-
 use serde_json::{Value, json};
 
 use crate::harness::{Federation, Node, Part, SOON, wait};
@@ -43,14 +41,10 @@ impl Subject {
     pub fn start(name: &str) -> Self {
         let mut federation = Federation::prepare(name, 1, 1);
         let strict = Node::new("strict", "dc1", Part::Agent, &federation.dir.0);
-        let text = fs::read_to_string(federation.agent("dc1").config_path()).unwrap();
-        let mut config: Value = serde_json::from_str(&text).unwrap();
-        config["node_name"] = json!("strict");
-        config["data_dir"] = json!(strict.dir.join("data"));
-        config["enable_script_checks"] = json!(false);
-        config["ports"] =
-            json!({"serf_lan": strict.serf, "http": strict.http, "dns": strict.dns, "server": strict.rpc});
+        let mut config = federation.agent("dc1").config();
+        strict.set_identity(&mut config);
         config["retry_join"] = json!([format!("127.0.0.1:{}", federation.node("dc1-server-1").serf)]);
+        config["enable_script_checks"] = json!(false);
         strict.write_config(&config);
         federation.nodes.push(strict);
         Self::launch(federation)
@@ -91,8 +85,7 @@ impl Subject {
         }
         let wan: Vec<u16> = federation.nodes.iter().filter(|n| n.part == Part::Server).map(|n| n.wan).collect();
         for node in &mut federation.nodes {
-            let text = fs::read_to_string(node.config_path()).unwrap();
-            let mut config: Value = serde_json::from_str(&text).unwrap();
+            let mut config = node.config();
             merge(&mut config, settings(node));
             if binary.is_some() {
                 for key in ["ca_file", "cert_file", "key_file", "verify_incoming_rpc", "telemetry"] {

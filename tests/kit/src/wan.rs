@@ -7,10 +7,11 @@
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::{mpsc, watch};
@@ -100,10 +101,6 @@ struct Shared {
     handshakes: Mutex<HashSet<Vec<u8>>>,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Shared {
     fn now(&self) -> Conditions {
         *self.conditions.borrow()
@@ -141,7 +138,7 @@ impl Shared {
         {
             return None;
         }
-        let mut pipe = lock(&self.pipes[way as usize]);
+        let mut pipe = self.pipes[way as usize].lock();
         if c.burst > 1.0 {
             let (leave, enter) = (1.0 / c.burst, c.loss / (1.0 - c.loss) / c.burst);
             let turns = if pipe.bad { leave } else { enter };
@@ -247,13 +244,13 @@ impl Wan {
 
     /// Leads all packets and new TCP connections to another gateway, as a load balancer whose health check failed.
     pub fn lead_to(&self, target: SocketAddr) {
-        *lock(&self.shared.target) = target;
+        *self.shared.target.lock() = target;
         self.rebind();
     }
 
     /// Gives flows this source address. On Linux, all of 127.0.0.0/8 is local.
     pub fn move_to(&self, source: IpAddr) {
-        *lock(&self.shared.source) = Some(source);
+        *self.shared.source.lock() = Some(source);
         self.rebind();
     }
 
@@ -294,7 +291,7 @@ impl Wan {
 
     /// QUIC connections attempted so far.
     pub fn handshakes(&self) -> usize {
-        lock(&self.shared.handshakes).len()
+        self.shared.handshakes.lock().len()
     }
 
     /// UDP packets received so far, and how many of them were lost.
@@ -344,7 +341,7 @@ struct Flow {
 
 impl Flow {
     async fn new(near: &Arc<UdpSocket>, from: SocketAddr, shared: &Arc<Shared>) -> Self {
-        let (source, target) = (*lock(&shared.source), *lock(&shared.target));
+        let (source, target) = (*shared.source.lock(), *shared.target.lock());
         let far = UdpSocket::bind((source.unwrap_or(Ipv4Addr::LOCALHOST.into()), 0)).await.unwrap();
         let far = Arc::new(far);
         let (out, outward) = lane(Arc::clone(&far), target);
@@ -380,7 +377,7 @@ async fn udp(near: Arc<UdpSocket>, shared: Arc<Shared>) {
             flows.clear();
         }
         if let Some(id) = first_of_quic(&buffer[..len]) {
-            lock(&shared.handshakes).insert(id);
+            shared.handshakes.lock().insert(id);
         }
         let Some(due) = shared.packet(Way::Out, len) else { continue };
         let flow = match flows.entry(from) {
@@ -401,7 +398,7 @@ async fn tcp(listener: TcpListener, shared: Arc<Shared>, cut: watch::Receiver<u6
                 // While blocked, the SYN is lost and retransmitted.
                 shared.speaks(Way::Out).await;
                 shared.dialled.fetch_add(1, Ordering::SeqCst);
-                let target = *lock(&shared.target);
+                let target = *shared.target.lock();
                 let Ok(server) = TcpStream::connect(target).await else { return };
                 let ((client_in, client_out), (server_in, server_out)) = (client.into_split(), server.into_split());
                 // Half-close: each end learns of the other's end after all earlier data.
@@ -429,7 +426,7 @@ async fn pour(
     let read = async move {
         let mut buffer = vec![0; 65536];
         while let Ok(len @ 1..) = from.read(&mut buffer).await {
-            let due = lock(&shared.pipes[way as usize]).due(&shared.now(), len, false).unwrap_or_else(Instant::now);
+            let due = shared.pipes[way as usize].lock().due(&shared.now(), len, false).unwrap_or_else(Instant::now);
             if queue.send((due, buffer[..len].to_vec())).await.is_err() {
                 return;
             }

@@ -1,31 +1,28 @@
 //! Waits until a new agent listens, by the notification that it sends to systemd (`sd_notify(3)`).
 
 use std::os::unix::net::UnixDatagram;
-use std::path::PathBuf;
 use std::process::{Child, Command};
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Instant;
+
+use tempfile::TempDir;
 
 use super::{SOON, STEP};
 
 /// The socket on which one process reports that it is ready.
 pub struct Notice {
     socket: UnixDatagram,
-    path: PathBuf,
+    _dir: TempDir,
 }
 
 impl Notice {
     /// Makes the command report to a new socket. A socket in the file system can be reached from every network namespace.
     pub fn request(command: &mut Command) -> Self {
-        static NEXT: AtomicU32 = AtomicU32::new(0);
-        let name = format!("causeway-ready-{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
-        let path = std::env::temp_dir().join(name);
-        let _ = std::fs::remove_file(&path);
-
+        let dir = TempDir::with_prefix("causeway-ready-").unwrap();
+        let path = dir.path().join("socket");
         let socket = UnixDatagram::bind(&path).unwrap();
         socket.set_read_timeout(Some(STEP)).unwrap();
         command.env("NOTIFY_SOCKET", &path);
-        Self { socket, path }
+        Self { socket, _dir: dir }
     }
 
     /// Returns true when the process is ready, and false if it has exited instead. Release 0.1.0 sends no notification, so `listens`
@@ -42,11 +39,5 @@ impl Notice {
             }
             assert!(began.elapsed() < SOON, "{name} was not ready within {SOON:?}");
         }
-    }
-}
-
-impl Drop for Notice {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_file(&self.path);
     }
 }
