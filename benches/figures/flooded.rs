@@ -14,9 +14,9 @@ fn p99(took: &[Duration]) -> f64 {
 
 fn row(table: &mut Table, what: &str, flood: impl FnOnce(&Target) -> Vec<TcpStream>) {
     let [target, beside] = ["flooded", "beside"].map(|name| Target::start_with(name, &json!({})));
-    let ((held, seen), quiet) = during(&beside, || during(&target, || flood(&target)));
+    let ((connections, seen), quiet) = during(&beside, || during(&target, || flood(&target)));
     let began = Instant::now();
-    drop(held);
+    drop(connections);
     target.answers();
     let recovered = began.elapsed().as_secs_f64();
     let times = p99(&seen.took) / p99(&quiet.took);

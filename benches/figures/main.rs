@@ -24,9 +24,9 @@ use subject::Subject;
 const KILLS: usize = 20;
 
 fn main() {
-    bare::serve_if_asked();
-    let wanted: Vec<String> = std::env::args().skip(1).filter(|a| !a.starts_with('-')).collect();
-    let on = |row: &str| wanted.is_empty() || wanted.iter().any(|w| w == row);
+    bare::serve_if_selected();
+    let selected: Vec<String> = std::env::args().skip(1).filter(|a| !a.starts_with('-')).collect();
+    let on = |row: &str| selected.is_empty() || selected.iter().any(|w| w == row);
     let rounds: usize = std::env::var("ROUNDS").ok().and_then(|r| r.parse().ok()).unwrap_or(5);
     let consul = std::env::var("CONSUL_BIN").ok();
     if consul.is_none() {

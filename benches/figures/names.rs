@@ -25,10 +25,10 @@ impl Server<'_> {
 
     fn one_client(&self, table: &mut Table, names: &[String]) {
         let questions: Vec<String> = names.iter().map(|name| format!("{name} A")).collect();
-        let asked = load::dnsperf(self.port, &questions, 3, &["-c", "1"]);
+        let result = load::dnsperf(self.port, &questions, 3, &["-c", "1"]);
         let row = "1b one client with 100 questions in flight";
-        table.add(&format!("{row}: rate"), "answers/s", true, self.column, asked.rate);
-        table.add(&format!("{row}: mean latency"), "ms", false, self.column, asked.latency * 1e3);
+        table.add(&format!("{row}: rate"), "answers/s", true, self.column, result.rate);
+        table.add(&format!("{row}: mean latency"), "ms", false, self.column, result.latency * 1e3);
     }
 }
 

@@ -31,7 +31,8 @@ pub fn rows(table: &mut Table, subjects: &[Subject], rounds: usize) {
     for _ in 0..rounds {
         table.add(&row("default"), UNIT, true, "floor", cost(&[bare.pid()], bare.addr.port(), KEY, 64));
         for subject in subjects {
-            let (leader, agent) = (subject.leader("dc1"), subject.agent("dc1"));
+            let leader = subject.leader("dc1");
+            let agent = subject.agent("dc1");
             let mut pids = subject.server_pids("dc1");
             for (mode, query) in [("default", ""), ("stale", "?stale"), ("consistent", "?consistent")] {
                 let figure = cost(&pids, leader.http, &format!("{KEY}{query}"), 64);

@@ -29,24 +29,24 @@ fn main() {
 
 #[cfg(target_os = "linux")]
 fn main() {
-    bare::serve_if_asked();
+    bare::serve_if_selected();
     if let Some(reason) = lab::lacking() {
         println!("links: needs root, ip and nft; nothing is measured here ({reason})");
         return;
     }
-    let wanted: Vec<String> = std::env::args().skip(1).filter(|a| !a.starts_with('-')).collect();
-    let on = |row: &str| wanted.is_empty() || wanted.iter().any(|w| w == row);
+    let selected: Vec<String> = std::env::args().skip(1).filter(|a| !a.starts_with('-')).collect();
+    let on = |row: &str| selected.is_empty() || selected.iter().any(|w| w == row);
     let rounds: usize = std::env::var("ROUNDS").ok().and_then(|r| r.parse().ok()).unwrap_or(3);
     let consul = std::env::var("CONSUL_BIN").ok();
     if consul.is_none() {
         println!("CONSUL_BIN is not set: the peer's column stays empty");
     }
-    if let [first, parts @ ..] = wanted.as_slice()
+    if let [first, parts @ ..] = selected.as_slice()
         && first == "flows"
     {
         return flows::run(rounds, parts);
     }
-    if wanted.is_empty() {
+    if selected.is_empty() {
         flows::run(rounds, &[]);
     }
     let mut table = table::Table::default();

@@ -8,7 +8,7 @@ use causeway_testkit::harness::{dns, http};
 use hickory_proto::rr::RecordType;
 
 /// Client timeout for DNS, the same as for HTTP in the test harness: long enough for Consul's own timeouts to expire first.
-const PATIENCE: Duration = Duration::from_secs(20);
+const DNS_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The result of a read.
 #[derive(Debug, Clone)]
@@ -19,7 +19,7 @@ pub struct ReadResult {
     /// Whether it says over HTTP that its content is old.
     pub is_old: bool,
     /// A summary of the response.
-    pub said: String,
+    pub summary: String,
 }
 
 impl ReadResult {
@@ -36,42 +36,43 @@ pub fn by_http(port: u16, path: &str) -> ReadResult {
     let took = begun.elapsed();
     let text = answer.text();
     let good = answer.code == 200 && text.contains("\"Service\"");
-    let said = match answer.code {
+    let summary = match answer.code {
         200 if !good => "200 without it".to_owned(),
         0 => unanswered(took, &text),
         200 => "200".to_owned(),
         code => format!("{code} {}", text.chars().take(120).collect::<String>().trim().replace('|', "/")),
     };
-    let said = match (answer.header("x-causeway-view-age"), answer.header("x-causeway-reason")) {
-        (Some(age), Some(reason)) => format!("{said}, age {age} ms, {reason}"),
-        (Some(age), None) => format!("{said}, age {age} ms"),
-        (None, Some(reason)) => format!("{said}, {reason}"),
-        (None, None) => said,
+    let summary = match (answer.header("x-causeway-view-age"), answer.header("x-causeway-reason")) {
+        (Some(age), Some(reason)) => format!("{summary}, age {age} ms, {reason}"),
+        (Some(age), None) => format!("{summary}, age {age} ms"),
+        (None, Some(reason)) => format!("{summary}, {reason}"),
+        (None, None) => summary,
     };
-    ReadResult { took, good, is_old: answer.header("x-causeway-reason").is_some(), said }
+    ReadResult { took, good, is_old: answer.header("x-causeway-reason").is_some(), summary }
 }
 
 /// Reads a service over DNS.
 pub fn by_dns(port: u16, name: &str) -> ReadResult {
     let begun = Instant::now();
-    let reply = dns::query_within(port, name, RecordType::A, PATIENCE);
+    let reply = dns::query_within(port, name, RecordType::A, DNS_TIMEOUT);
     let took = begun.elapsed();
     match reply {
         Ok(reply) => {
             let n = reply.answers.len();
-            ReadResult { took, good: n > 0, is_old: false, said: format!("{:?}, {n} addresses", reply.code) }
+            ReadResult { took, good: n > 0, is_old: false, summary: format!("{:?}, {n} addresses", reply.code) }
         }
-        Err(e) => ReadResult { took, good: false, is_old: false, said: unanswered(took, &e) },
+        Err(e) => ReadResult { took, good: false, is_old: false, summary: unanswered(took, &e) },
     }
 }
 
 fn unanswered(took: Duration, reason: &str) -> String {
-    if took >= PATIENCE { format!("none in {} s", PATIENCE.as_secs()) } else { format!("no answer: {reason}") }
+    if took >= DNS_TIMEOUT { format!("none in {} s", DNS_TIMEOUT.as_secs()) } else { format!("no answer: {reason}") }
 }
 
 /// Runs concurrent readers for this time, each with at least one read; `read` gets the number of the reader.
 pub fn at_once(readers: usize, time: Duration, read: impl Fn(usize) -> ReadResult + Sync) -> Vec<ReadResult> {
-    let (read, start) = (&read, &std::sync::Barrier::new(readers));
+    let read = &read;
+    let start = &std::sync::Barrier::new(readers);
     std::thread::scope(|scope| {
         let all: Vec<_> = (0..readers)
             .map(|reader| {

@@ -9,20 +9,20 @@ use causeway_testkit::usage;
 use serde_json::json;
 
 use crate::reads::{self, ReadResult, by_dns, by_http, pass, percentile};
-use crate::subject::{Kind, ONE_WAY, Subject};
+use crate::subject::{Kind, ONE_WAY_DELAY, Subject};
 use crate::table::{Figure, Table};
 
 /// The configured round trip time in ms.
-const RTT_MS: f64 = 2.0 * ONE_WAY.as_millis() as f64;
-const SOON: Duration = Duration::from_secs(120);
+const RTT_MS: f64 = 2.0 * ONE_WAY_DELAY.as_millis() as f64;
+const ROW_TIMEOUT: Duration = Duration::from_secs(120);
 /// Names per round for measuring the first query.
-const COLD: usize = 50;
+const COLD_NAMES: usize = 50;
 /// Concurrent readers during packet loss.
 const READERS: usize = 200;
 /// Changes per round, for each way to observe them.
 const CHANGES: u32 = 11;
 /// How long the concurrent readers send requests.
-const LOAD: Duration = Duration::from_secs(5);
+const LOAD_DURATION: Duration = Duration::from_secs(5);
 
 /// The path of a read in default consistency mode.
 fn current(service: &str) -> String {
@@ -48,11 +48,11 @@ fn ports(subject: &Subject) -> (u16, u16) {
 fn settle(subject: &Subject, service: &str) {
     let (http, dns) = ports(subject);
     let mut well = 0;
-    wait(&format!("{} to answer well", subject.kind().name()), SOON, || {
+    wait(&format!("{} to answer well", subject.kind().name()), ROW_TIMEOUT, || {
         let seen = subject.within("dc1", || {
             [by_http(http, &current(service)), by_http(http, &stale(service)), by_dns(dns, &domain(service))]
         });
-        let good = seen.iter().all(|s| s.good && s.took < ONE_WAY * 8);
+        let good = seen.iter().all(|s| s.good && s.took < ONE_WAY_DELAY * 8);
         well = if good { well + 1 } else { 0 };
         if well == 3 { Ok(()) } else { Err(format!("{seen:?}")) }
     });
@@ -64,19 +64,20 @@ pub fn bare(subject: &Subject, table: &mut Table) {
     table.add(figure, subject.kind(), subject.round_trip(), "");
 }
 
-fn tell(kind: &str, seen: &[ReadResult]) -> String {
+fn summarize(kind: &str, seen: &[ReadResult]) -> String {
     let bad: Vec<&ReadResult> = seen.iter().filter(|s| !s.good).collect();
     match bad.first() {
         None => String::new(),
-        Some(first) => format!("{} of {} {kind} failed: {}", bad.len(), seen.len(), first.said),
+        Some(first) => format!("{} of {} {kind} failed: {}", bad.len(), seen.len(), first.summary),
     }
 }
 
 /// Row 7 of docs/benchmarks.md: the latency of the first query for a name, for many names in sequence.
 pub fn cold(subject: &Subject, round: usize, table: &mut Table) {
     let (http, dns) = ports(subject);
-    let names = |by: &str| (0..COLD).map(|n| format!("cold-{by}-{round}-{n}")).collect::<Vec<_>>();
-    let (for_http, for_dns) = (names("http"), names("dns"));
+    let names = |by: &str| (0..COLD_NAMES).map(|n| format!("cold-{by}-{round}-{n}")).collect::<Vec<_>>();
+    let for_http = names("http");
+    let for_dns = names("dns");
     subject.fill(&[for_http.clone(), for_dns.clone(), vec!["any".to_owned()]].concat());
     settle(subject, "any");
     let bare = subject.round_trip();
@@ -95,7 +96,7 @@ pub fn cold(subject: &Subject, round: usize, table: &mut Table) {
     });
     let figure =
         Figure { number: 7, name: "CPU of all nodes from one such query to the next", unit: "ms", goal: "–" };
-    table.add(figure, subject.kind(), cpu * 1e3 / (2 * COLD) as f64, "");
+    table.add(figure, subject.kind(), cpu * 1e3 / (2 * COLD_NAMES) as f64, "");
     for (by, seen) in answers {
         let times: Vec<f64> = seen.iter().map(ReadResult::ms).collect();
         println!(
@@ -108,7 +109,7 @@ pub fn cold(subject: &Subject, round: usize, table: &mut Table) {
         for (percent, goal) in [(50, "1.5"), (99, "4")] {
             let name = format!("first remote query of a name, {by}, p{percent}");
             let figure = Figure { number: 7, name: &name, unit, goal };
-            table.add(figure, subject.kind(), percentile(&times, percent) - bare, &tell("reads", &seen));
+            table.add(figure, subject.kind(), percentile(&times, percent) - bare, &summarize("reads", &seen));
         }
     }
 }
@@ -126,7 +127,7 @@ pub fn loss(subject: &Subject, round: usize, table: &mut Table) {
             let by_name = |n: usize| &names[n];
             [
                 ("DNS, cold", reads::at_once(READERS, Duration::ZERO, |n| by_dns(dns, &domain(by_name(n))))),
-                ("HTTP, current", reads::at_once(READERS, LOAD, |n| by_http(http, &current(by_name(n))))),
+                ("HTTP, current", reads::at_once(READERS, LOAD_DURATION, |n| by_http(http, &current(by_name(n))))),
             ]
         });
         println!("  {} lost {} packets", subject.kind().name(), subject.pair.lost() - lost);
@@ -135,11 +136,14 @@ pub fn loss(subject: &Subject, round: usize, table: &mut Table) {
             let times: Vec<f64> = seen.iter().map(ReadResult::ms).collect();
             let name = format!("{READERS} at once at {percent} % loss, {by}, p99");
             let good = seen.iter().filter(|s| s.good).count();
-            let said = format!("p50 {:.2}, {good} answers", percentile(&times, 50) / RTT_MS);
-            let said =
-                [said, tell("reads", &seen)].into_iter().filter(|s| !s.is_empty()).collect::<Vec<_>>().join(", ");
+            let summary = format!("p50 {:.2}, {good} answers", percentile(&times, 50) / RTT_MS);
+            let summary = [summary, summarize("reads", &seen)]
+                .into_iter()
+                .filter(|s| !s.is_empty())
+                .collect::<Vec<_>>()
+                .join(", ");
             let figure = Figure { number: 8, name: &name, unit: "RTT", goal };
-            table.add(figure, subject.kind(), percentile(&times, 99) / RTT_MS, &said);
+            table.add(figure, subject.kind(), percentile(&times, 99) / RTT_MS, &summary);
         }
     }
 }
@@ -166,7 +170,7 @@ pub fn change(subject: &Subject, table: &mut Table) {
     let waiting = |port: u32| {
         let mut index = 0;
         let ready = Instant::now();
-        while ready.elapsed() < SOON {
+        while ready.elapsed() < ROW_TIMEOUT {
             let path = format!("{}&index={index}&wait=30s", current("change"));
             let answer = harness::http::request(http, "GET", &path, b"");
             if has(&answer, port) {
@@ -179,7 +183,7 @@ pub fn change(subject: &Subject, table: &mut Table) {
     let copy = |port: u32| {
         let path = format!("{}&cached", current("change"));
         let ready = Instant::now();
-        while ready.elapsed() < SOON {
+        while ready.elapsed() < ROW_TIMEOUT {
             if has(&harness::http::request(http, "GET", &path, b""), port) {
                 return Some(Instant::now());
             }
@@ -187,21 +191,21 @@ pub fn change(subject: &Subject, table: &mut Table) {
         }
         None
     };
-    for (who, from) in [("a waiting reader", 2000), ("the agent's copy (`?cached`)", 3000)] {
+    for (role, from) in [("a waiting reader", 2000), ("the agent's copy (`?cached`)", 3000)] {
         let reader = |port| if from == 2000 { waiting(port) } else { copy(port) };
         let mut times = Vec::new();
         for port in from..from + CHANGES {
             let seen = std::thread::scope(|scope| {
                 let reader = scope.spawn(|| subject.within("dc1", || reader(port)));
                 // Give the blocking query time to reach the other datacenter.
-                pass(ONE_WAY * 8);
+                pass(ONE_WAY_DELAY * 8);
                 let sent = Instant::now();
                 subject.within("dc2", || write(port));
                 reader.join().unwrap().map(|at| at.duration_since(sent))
             });
             times.push(seen.map_or(f64::NAN, |took| took.as_secs_f64() * 1e3));
         }
-        let name = format!("a change in dc2 to {who} in dc1, p50");
+        let name = format!("a change in dc2 to {role} in dc1, p50");
         let figure = Figure { number: 13, name: &name, unit: "ms above one way", goal: "3" };
         table.add(figure, subject.kind(), percentile(&times, 50) - one_way, "");
     }
@@ -211,14 +215,14 @@ pub fn change(subject: &Subject, table: &mut Table) {
 fn settle_on(subject: &Subject, service: &str, port: u32) {
     let (http, _) = ports(subject);
     let path = current(service);
-    wait("the first value", SOON, || {
+    wait("the first value", ROW_TIMEOUT, || {
         let answer = subject.within("dc1", || harness::http::request(http, "GET", &path, b""));
         if answer.text().contains(&format!("\"Port\":{port}")) { Ok(()) } else { Err(answer.text()) }
     });
 }
 
 /// Reads over a link that is known to be down.
-const KNOWN: usize = 11;
+const READS_OVER_DOWN_LINK: usize = 11;
 
 /// Reads concurrently in default mode, in stale mode, and over DNS.
 fn three(subject: &Subject) -> [ReadResult; 3] {
@@ -237,7 +241,7 @@ fn show_three(table: &mut Table, kind: Kind, when: &str, seen: &[ReadResult; 3],
     let names = ["a read that must be current", "a read that may be stale", "DNS"];
     for ((seen, goal), what) in seen.iter().zip(goals).zip(names) {
         let name = format!("link cut, {when}: {what}");
-        table.add(Figure { number: 20, name: &name, unit: "ms", goal }, kind, seen.ms(), &seen.said);
+        table.add(Figure { number: 20, name: &name, unit: "ms", goal }, kind, seen.ms(), &seen.summary);
     }
 }
 
@@ -251,7 +255,7 @@ pub fn cut(subject: &Subject, table: &mut Table) {
     let begun = Instant::now();
     let (seen, known) = std::thread::scope(|scope| {
         let known = scope.spawn(|| {
-            wait("dc1 to know", SOON, || if subject.knows_dead() { Ok(()) } else { Err("not yet".to_owned()) });
+            wait("dc1 to know", ROW_TIMEOUT, || if subject.knows_dead() { Ok(()) } else { Err("not yet".to_owned()) });
             begun.elapsed()
         });
         (three(subject), known.join().unwrap())
@@ -261,10 +265,10 @@ pub fn cut(subject: &Subject, table: &mut Table) {
     let figure = Figure { number: 20, name: "link cut until dc1's own list says so", unit: "s", goal: "1.5" };
     table.add(figure, kind, known.as_secs_f64(), "");
     // Latencies are in milliseconds from now on: use the median of several reads.
-    let mut rounds: Vec<[ReadResult; 3]> = (0..KNOWN).map(|_| three(subject)).collect();
+    let mut rounds: Vec<[ReadResult; 3]> = (0..READS_OVER_DOWN_LINK).map(|_| three(subject)).collect();
     let seen = [0, 1, 2].map(|what| {
         rounds.sort_by_key(|round| round[what].took);
-        rounds[KNOWN / 2][what].clone()
+        rounds[READS_OVER_DOWN_LINK / 2][what].clone()
     });
     show_three(table, kind, "known dead", &seen, ["5", "local speed, age shown", "local speed"]);
     let reads = Duration::from_secs(5);
@@ -310,15 +314,15 @@ fn heal(subject: &Subject, after: Duration) -> [f64; 2] {
         subject.pair.cut(false);
         let healed = Instant::now();
         let mut took = None;
-        while took.is_none() && healed.elapsed() < SOON {
+        while took.is_none() && healed.elapsed() < ROW_TIMEOUT {
             pause();
             took = first.lock().unwrap().map(|(at, read)| (at.saturating_duration_since(healed), read));
         }
         println!("  {} healed: first good answer after, of a read that took: {took:?}", subject.kind().name());
         stop.store(true, Ordering::SeqCst);
-        wait("a current copy", SOON, || match subject.within("dc1", || by_http(http, &stale("any"))) {
+        wait("a current copy", ROW_TIMEOUT, || match subject.within("dc1", || by_http(http, &stale("any"))) {
             seen if seen.good && !seen.is_old => Ok(()),
-            seen => Err(seen.said),
+            seen => Err(seen.summary),
         });
         [took.map_or(f64::NAN, |(took, _)| took.as_secs_f64()), healed.elapsed().as_secs_f64()]
     })
@@ -338,7 +342,7 @@ pub fn hung(subject: &Subject, table: &mut Table) {
             let stop = &stop;
             let load =
                 scope.spawn(move || subject.within("dc1", || reads::steadily(Duration::from_millis(5), stop, read)));
-            pass(LOAD);
+            pass(LOAD_DURATION);
             stop.store(true, Ordering::SeqCst);
             load.join().unwrap()
         });
@@ -349,9 +353,9 @@ pub fn hung(subject: &Subject, table: &mut Table) {
     let beside_readers = || {
         let stop = AtomicBool::new(false);
         std::thread::scope(|scope| {
-            let asks = || by_http(http, &current("any"));
+            let request = || by_http(http, &current("any"));
             let stop = &stop;
-            scope.spawn(move || subject.within("dc1", || reads::steadily(Duration::from_millis(10), stop, asks)));
+            scope.spawn(move || subject.within("dc1", || reads::steadily(Duration::from_millis(10), stop, request)));
             let ((p99, failed), memory) = (local(), subject.memory("dc1"));
             stop.store(true, Ordering::SeqCst);
             subject.freeze("dc2", false);
@@ -366,8 +370,8 @@ pub fn hung(subject: &Subject, table: &mut Table) {
     let ((loud, failed, grown), cpu) = usage::measured(&subject.pids("dc1"), beside_readers);
     let grown = grown - memory;
     let name = "all of dc2 hangs, 100 reads/s of it: p99 of local DNS against before";
-    let said = format!("{quiet:.2} to {loud:.2} ms, {failed} failed");
-    table.add(Figure { number: 25, name, unit: "x", goal: "1.1" }, kind, loud / quiet, &said);
+    let summary = format!("{quiet:.2} to {loud:.2} ms, {failed} failed");
+    table.add(Figure { number: 25, name, unit: "x", goal: "1.1" }, kind, loud / quiet, &summary);
     let name = "the same: memory of dc1's processes, more than before";
     table.add(Figure { number: 25, name, unit: "MB", goal: "flat" }, kind, grown, "");
     let name = "the same: CPU of dc1's processes";
@@ -384,7 +388,10 @@ pub fn gateway(subject: &mut Subject, table: &mut Table) {
     subject.fill(&["any".to_owned()]);
     settle(subject, "any");
     let (http, _) = ports(subject);
-    let (mut failed, mut reads, mut worst, mut first) = (0, 0, f64::NEG_INFINITY, String::new());
+    let mut failed = 0;
+    let mut reads = 0;
+    let mut worst = f64::NEG_INFINITY;
+    let mut first = String::new();
     for victim in subject.victims() {
         let space = subject.pair.sites[0].name.clone();
         let stop = AtomicBool::new(false);
@@ -410,16 +417,16 @@ pub fn gateway(subject: &mut Subject, table: &mut Table) {
             seen.len()
         );
         if let (true, Some(bad)) = (first.is_empty(), bad.first()) {
-            first = format!("{} after {:.0} ms", bad.said, bad.ms());
+            first = format!("{} after {:.0} ms", bad.summary, bad.ms());
         }
         (failed, reads, worst) = (failed + bad.len(), reads + seen.len(), worst.max(extra));
         subject.restart(&victim);
         settle(subject, "any");
     }
-    let said = format!("of {reads}{}{first}", if first.is_empty() { "" } else { ": " });
+    let summary = format!("of {reads}{}{first}", if first.is_empty() { "" } else { ": " });
     let figure =
         Figure { number: 22, name: "gateway killed (Consul: a server of dc2): reads failed", unit: "reads", goal: "0" };
-    table.add(figure, kind, failed as f64, &said);
+    table.add(figure, kind, failed as f64, &summary);
     let figure = Figure { number: 22, name: "the same: the worst good read above p50", unit: "RTT", goal: "2" };
     table.add(figure, kind, worst, "");
 }

@@ -1,6 +1,5 @@
 //! The systems under test: two datacenters of Causeway or Consul, in two network namespaces.
 
-use std::fs;
 use std::net::{IpAddr, UdpSocket};
 use std::time::Duration;
 
@@ -13,9 +12,9 @@ use serde_json::{Value, json};
 use crate::reads;
 
 /// The one-way latency of the link.
-pub const ONE_WAY: Duration = Duration::from_millis(40);
+pub const ONE_WAY_DELAY: Duration = Duration::from_millis(40);
 /// Timeout for starting, linking and recovering.
-const SOON: Duration = Duration::from_secs(90);
+const START_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// A column of the table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -42,10 +41,6 @@ pub struct Subject {
     consul: Option<String>,
 }
 
-fn read_config(node: &Node) -> Value {
-    serde_json::from_slice(&fs::read(node.config_path()).unwrap()).unwrap()
-}
-
 fn side(dc: &str) -> usize {
     usize::from(dc != "dc1")
 }
@@ -57,7 +52,7 @@ impl Subject {
         for dc in ["dc1", "dc2"] {
             for n in 2..=gateways {
                 let node = Node::new(&format!("{dc}-gateway-{n}"), dc, Part::Gateway, &federation.dir.0);
-                let mut config = read_config(federation.node(&format!("{dc}-gateway")));
+                let mut config = federation.node(&format!("{dc}-gateway")).config();
                 node.set_identity(&mut config);
                 config["retry_join"] =
                     json!([format!("127.0.0.1:{}", federation.node(&format!("{dc}-server-1")).serf)]);
@@ -70,12 +65,12 @@ impl Subject {
         let at = |node: &Node| format!("{}:{}", Pair::ADDRESSES[side(&node.dc)], node.wan);
         let hubs: Vec<String> = gateways().filter(|n| n.dc == "dc1").map(at).collect();
         for node in gateways() {
-            let mut config = read_config(node);
+            let mut config = node.config();
             config["gateway"]["listen"] = json!(at(node));
             config["gateway"]["peers"] = if node.dc == "dc1" { json!([]) } else { json!(hubs) };
             node.write_config(&config);
         }
-        Self { federation, pair: Pair::new(&format!("{name}-"), ONE_WAY), consul: None }
+        Self { federation, pair: Pair::new(&format!("{name}-"), ONE_WAY_DELAY), consul: None }
     }
 
     /// Two Consul datacenters: a server and an agent in dc1, several servers and an agent in dc2. The servers join a WAN pool.
@@ -111,7 +106,7 @@ impl Subject {
             }
             node.write_config(&config);
         }
-        let pair = Pair::new(&format!("{name}-"), ONE_WAY);
+        let pair = Pair::new(&format!("{name}-"), ONE_WAY_DELAY);
         Self { federation: Federation { nodes, dir }, pair, consul: Some(bin.to_owned()) }
     }
 
@@ -137,7 +132,7 @@ impl Subject {
     /// Sets a key in the configuration of the servers of a datacenter. Call it before the start or a reload.
     pub fn configure(&self, dc: &str, key: &str, value: &Value) {
         for node in self.federation.nodes.iter().filter(|n| n.dc == dc && n.part == Part::Server) {
-            let mut config = read_config(node);
+            let mut config = node.config();
             config[key] = value.clone();
             node.write_config(&config);
         }
@@ -206,30 +201,30 @@ impl Subject {
         for from in ["dc1", "dc2"] {
             let agent = self.federation.agent(from);
             for to in ["dc1", "dc2"] {
-                let wanted = nodes.iter().filter(|n| n.dc == to && n.child.is_some()).count();
-                wait(&format!("{} {from} to see all of {to}", self.kind().name()), SOON, || {
+                let expected = nodes.iter().filter(|n| n.dc == to && n.child.is_some()).count();
+                wait(&format!("{} {from} to see all of {to}", self.kind().name()), START_TIMEOUT, || {
                     let found = self.within(from, || agent.get(&format!("/v1/catalog/nodes?dc={to}"))).json()?;
                     let own = |n: &Value| nodes.iter().any(|own| Some(own.name.as_str()) == n["Node"].as_str());
                     match found.as_array().map_or(0, |n| n.iter().filter(|n| own(n)).count()) {
-                        n if n >= wanted => Ok(()),
-                        n => Err(format!("{n} of {wanted}")),
+                        n if n >= expected => Ok(()),
+                        n => Err(format!("{n} of {expected}")),
                     }
                 });
             }
         }
         for gateway in nodes.iter().filter(|n| n.part == Part::Gateway) {
-            wait(&format!("{} to be linked", gateway.name), SOON, || self.linked(gateway));
+            wait(&format!("{} to be linked", gateway.name), START_TIMEOUT, || self.linked(gateway));
         }
         for server in nodes.iter().filter(|n| self.consul.is_some() && n.part == Part::Server) {
-            wait(&format!("{} to see all servers", server.name), SOON, || self.wan_alive(server));
+            wait(&format!("{} to see all servers", server.name), START_TIMEOUT, || self.wan_alive(server));
         }
     }
 
     fn linked(&self, gateway: &Node) -> Result<(), String> {
-        let sites = self.within(&gateway.dc, || gateway.get("/v1/federation/sites")).json()?;
+        let datacenters = self.within(&gateway.dc, || gateway.get("/v1/federation/sites")).json()?;
         let other = if gateway.dc == "dc1" { "dc2" } else { "dc1" };
-        let site = sites.as_array().and_then(|s| s.iter().find(|s| s["Datacenter"] == other));
-        match site.and_then(|s| s["State"].as_str()) {
+        let datacenter = datacenters.as_array().and_then(|s| s.iter().find(|s| s["Datacenter"] == other));
+        match datacenter.and_then(|s| s["State"].as_str()) {
             Some("linked") => Ok(()),
             state => Err(format!("{state:?}")),
         }
@@ -282,7 +277,9 @@ impl Subject {
                 "Service": {"ID": name, "Service": name, "Address": "10.9.0.2", "Port": 80},
                 "Check": {"Node": "ext", "CheckID": check, "Name": "c", "Status": "passing", "ServiceID": name},
             });
-            wait("a registration", SOON, || server.put("/v1/catalog/register", &body.to_string()).ok().map(|_| ()));
+            wait("a registration", START_TIMEOUT, || {
+                server.put("/v1/catalog/register", &body.to_string()).ok().map(|_| ())
+            });
         };
         self.within(dc, || {
             register(&names[0], true);
@@ -318,11 +315,11 @@ impl Subject {
         if self.consul.is_none() {
             return nodes.filter(|n| n.part == Part::Gateway).map(|n| n.name.clone()).collect();
         }
-        let leader = wait("a leader of dc2", SOON, || {
+        let leader = wait("a leader of dc2", START_TIMEOUT, || {
             let server = self.node("dc2-server-1");
-            let said = self.within("dc2", || server.get("/v1/status/leader")).json()?;
-            let port = said.as_str().and_then(|s| s.rsplit_once(':')).and_then(|(_, p)| p.parse::<u16>().ok());
-            port.ok_or_else(|| said.to_string())
+            let summary = self.within("dc2", || server.get("/v1/status/leader")).json()?;
+            let port = summary.as_str().and_then(|s| s.rsplit_once(':')).and_then(|(_, p)| p.parse::<u16>().ok());
+            port.ok_or_else(|| summary.to_string())
         });
         nodes.filter(|n| n.dc == "dc2" && n.part == Part::Server && n.rpc != leader).map(|n| n.name.clone()).collect()
     }

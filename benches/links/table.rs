@@ -33,16 +33,16 @@ pub struct Figure<'a> {
 }
 
 impl Table {
-    /// Adds the value of a round; `said` is a summary of the responses, or empty.
-    pub fn add(&mut self, figure: Figure<'_>, kind: Kind, value: f64, said: &str) {
+    /// Adds the value of a round; `summary` is a summary of the responses, or empty.
+    pub fn add(&mut self, figure: Figure<'_>, kind: Kind, value: f64, summary: &str) {
         let Figure { number, name, unit, goal } = figure;
         let key = format!("{number} {name}");
         if !self.rows.contains_key(&key) {
             self.order.push(key.clone());
         }
         let row = self.rows.entry(key).or_insert_with(|| Row { number, unit, goal, values: BTreeMap::new() });
-        row.values.entry(kind).or_default().push((value, said.to_owned()));
-        println!("  {:<9} {number:>2} {name:<64} {value:>12.2} {unit:<22} {said}", kind.name());
+        row.values.entry(kind).or_default().push((value, summary.to_owned()));
+        println!("  {:<9} {number:>2} {name:<64} {value:>12.2} {unit:<22} {summary}", kind.name());
     }
 
     /// Prints the table as Markdown.
@@ -56,10 +56,11 @@ impl Table {
             let of = |kind| row.values.get(&kind).and_then(median);
             let text = |found: &Option<(f64, String)>| match found {
                 None => "–".to_owned(),
-                Some((value, said)) if said.is_empty() => number(*value),
-                Some((value, said)) => format!("{} ({said})", number(*value)),
+                Some((value, summary)) if summary.is_empty() => number(*value),
+                Some((value, summary)) => format!("{} ({summary})", number(*value)),
             };
-            let (ours, theirs) = (of(Kind::Causeway), of(Kind::Consul));
+            let ours = of(Kind::Causeway);
+            let theirs = of(Kind::Consul);
             let ratio = match (&ours, &theirs) {
                 (Some((a, _)), Some((b, _))) if *a > 0.0 && *b > 0.0 => {
                     let ratio = a / b;

@@ -9,14 +9,16 @@ use serde_json::json;
 use tokio::runtime::Runtime;
 
 use crate::client::{Conn, put_all};
-use crate::subject::Site;
+use crate::subject::Datacenter;
 
 /// Changes of a check's status for one figure.
 const CHANGES: usize = 500;
 
 /// The agent's CPU time from a change of a check's status until the catalog has it, beside few services and beside many.
-pub fn rows(runtime: &Runtime, table: &mut Table, site: &Site) {
-    let (agent, leader, mut registered) = (site.agent(), site.leader(), 0);
+pub fn rows(runtime: &Runtime, table: &mut Table, datacenter: &Datacenter) {
+    let agent = datacenter.agent();
+    let leader = datacenter.leader();
+    let mut registered = 0;
     for services in [40, 4_000] {
         runtime.block_on(put_all(agent.http, 8, services - registered, move |n| {
             let body = json!({"Name": format!("s-{}", registered + n), "Check": {"TTL": "1h", "Status": "passing"}});
@@ -30,7 +32,7 @@ pub fn rows(runtime: &Runtime, table: &mut Table, site: &Site) {
         });
         let ((), cpu) = usage::measured(&[agent.pid()], || runtime.block_on(flap(agent.http, leader.http)));
         let row = format!("17b CPU of an agent with {services} services for a change of one check");
-        table.add(&row, "ms", false, site.kind(), cpu * 1e3 / CHANGES as f64);
+        table.add(&row, "ms", false, datacenter.kind(), cpu * 1e3 / CHANGES as f64);
     }
 }
 

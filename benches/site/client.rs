@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 /// A persistent connection.
 pub struct Conn {
     stream: TcpStream,
-    kept: Vec<u8>,
+    buffered: Vec<u8>,
 }
 
 /// The relevant parts of a response.
@@ -30,7 +30,7 @@ impl Conn {
     pub async fn open(port: u16) -> io::Result<Self> {
         let stream = TcpStream::connect(("127.0.0.1", port)).await?;
         stream.set_nodelay(true)?;
-        Ok(Self { stream, kept: Vec::new() })
+        Ok(Self { stream, buffered: Vec::new() })
     }
 
     /// Sends a request; returns the response.
@@ -43,7 +43,7 @@ impl Conn {
     }
 
     async fn more(&mut self) -> io::Result<()> {
-        match self.stream.read_buf(&mut self.kept).await? {
+        match self.stream.read_buf(&mut self.buffered).await? {
             0 => Err(bad("the end, in the middle of an answer")),
             _ => Ok(()),
         }
@@ -51,12 +51,12 @@ impl Conn {
 
     async fn answer(&mut self) -> io::Result<Answer> {
         let end = loop {
-            match self.kept.windows(4).position(|w| w == b"\r\n\r\n") {
+            match self.buffered.windows(4).position(|w| w == b"\r\n\r\n") {
                 Some(end) => break end + 4,
                 None => self.more().await?,
             }
         };
-        let head = String::from_utf8_lossy(&self.kept[..end]).to_ascii_lowercase();
+        let head = String::from_utf8_lossy(&self.buffered[..end]).to_ascii_lowercase();
         let field = |name: &str| {
             head.lines().find_map(|l| l.strip_prefix(name)?.strip_prefix(':').map(|v| v.trim().to_owned()))
         };
@@ -66,16 +66,16 @@ impl Conn {
             Some(length) => end + length,
             // Chunked encoding. The response bodies of the benchmarks do not contain these bytes.
             None => loop {
-                match self.kept[end..].windows(5).position(|w| w == b"0\r\n\r\n") {
+                match self.buffered[end..].windows(5).position(|w| w == b"0\r\n\r\n") {
                     Some(at) => break end + at + 5,
                     None => self.more().await?,
                 }
             },
         };
-        while self.kept.len() < whole {
+        while self.buffered.len() < whole {
             self.more().await?;
         }
-        self.kept.drain(..whole);
+        self.buffered.drain(..whole);
         Ok(Answer { code, index, bytes: whole })
     }
 }

@@ -99,7 +99,8 @@ async fn load_of(port: u16, clients: usize, time: Duration) -> (f64, Vec<f64>) {
     let began = Instant::now();
     at_once(clients, |client| async move {
         let channel = channel(port).await.expect("a connection");
-        let (mut times, mut number) = (Vec::new(), client);
+        let mut times = Vec::new();
+        let mut number = client;
         while began.elapsed() < time {
             let at = Instant::now();
             put(&channel, format!("bench/{number}"), vec![b'v'; 256]).await.expect("an answer");

@@ -8,7 +8,7 @@ use tokio::runtime::Runtime;
 
 use crate::client::{Conn, at_once, put_all};
 use crate::setting;
-use crate::subject::Site;
+use crate::subject::Datacenter;
 
 /// Concurrent clients.
 const CLIENTS: usize = 50;
@@ -24,17 +24,17 @@ const PATHS: [&str; 7] = [
     "/v1/health/state/critical",
 ];
 
-fn term(site: &Site) -> f64 {
-    let own = site.leader().get("/v1/agent/self").json().expect("the leader's own state");
+fn term(datacenter: &Datacenter) -> f64 {
+    let own = datacenter.leader().get("/v1/agent/self").json().expect("the leader's own state");
     own["Stats"]["raft"]["term"].as_str().and_then(|term| term.parse().ok()).expect("a term")
 }
 
 /// Measures the latency of the slowest client, the number of successful responses, and the number of elections meanwhile.
-pub fn rows(runtime: &Runtime, table: &mut Table, site: &Site) {
+pub fn rows(runtime: &Runtime, table: &mut Table, datacenter: &Datacenter) {
     let services = setting("SERVICES", 5_000);
     let instances = services * 3;
     let nodes = (instances / 75).max(1);
-    runtime.block_on(put_all(site.leader().http, 64, instances, move |n| {
+    runtime.block_on(put_all(datacenter.leader().http, 64, instances, move |n| {
         let body = json!({
             "Node": format!("node-{}", n % nodes), "Address": format!("10.{}.{}.1", n % nodes / 250, n % nodes % 250),
             "SkipNodeUpdate": n >= nodes,
@@ -43,9 +43,9 @@ pub fn rows(runtime: &Runtime, table: &mut Table, site: &Site) {
         });
         ("/v1/catalog/register".to_owned(), body.to_string().into_bytes())
     }));
-    let port = site.agent().http;
+    let port = datacenter.agent().http;
     for path in PATHS {
-        let before = term(site);
+        let before = term(datacenter);
         let (_, times) = runtime.block_on(at_once(CLIENTS, |_| async move {
             let mut conn = Conn::open(port).await.expect("a connection");
             let began = Instant::now();
@@ -54,10 +54,10 @@ pub fn rows(runtime: &Runtime, table: &mut Table, site: &Site) {
             answered.then(|| began.elapsed().as_secs_f64()).into_iter().collect()
         }));
         let row = format!("{CLIENTS} times {path} of {services} services at once");
-        table.add(&format!("{row}: answered"), "", true, site.kind(), times.len() as f64);
+        table.add(&format!("{row}: answered"), "", true, datacenter.kind(), times.len() as f64);
         if !times.is_empty() {
-            table.add(&format!("{row}: the last"), "s", false, site.kind(), quantile(&times, 1.0));
+            table.add(&format!("{row}: the last"), "s", false, datacenter.kind(), quantile(&times, 1.0));
         }
-        table.add(&format!("{row}: elections"), "", false, site.kind(), term(site) - before);
+        table.add(&format!("{row}: elections"), "", false, datacenter.kind(), term(datacenter) - before);
     }
 }

@@ -29,7 +29,7 @@ mod writes;
 
 use causeway_testkit::table::Table;
 use causeway_testkit::{bare, load};
-use subject::Site;
+use subject::Datacenter;
 
 /// A number from an environment variable.
 fn setting(name: &str, otherwise: usize) -> usize {
@@ -37,9 +37,9 @@ fn setting(name: &str, otherwise: usize) -> usize {
 }
 
 fn main() {
-    bare::serve_if_asked();
-    let wanted: Vec<String> = std::env::args().skip(1).filter(|a| !a.starts_with('-')).collect();
-    let on = |row: &str| wanted.is_empty() || wanted.iter().any(|w| w == row);
+    bare::serve_if_selected();
+    let selected: Vec<String> = std::env::args().skip(1).filter(|a| !a.starts_with('-')).collect();
+    let on = |row: &str| selected.is_empty() || selected.iter().any(|w| w == row);
     let rounds = setting("ROUNDS", 5);
     let consul = std::env::var("CONSUL_BIN").ok();
     if consul.is_none() {
@@ -48,39 +48,39 @@ fn main() {
     assert!(load::have("dnsperf"), "dnsperf is missing: apt-get install dnsperf");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let mut table = Table::new(&["causeway", "consul", "etcd", "knot", "floor"]);
-    let make = |name: &str| -> Vec<Site> {
-        let mut sites = vec![Site::causeway(&format!("{name}-ours"), 1)];
+    let make = |name: &str| -> Vec<Datacenter> {
+        let mut datacenters = vec![Datacenter::causeway(&format!("{name}-ours"), 1)];
         if let Some(bin) = &consul {
-            sites.push(Site::consul(bin, &format!("{name}-consul"), 1));
+            datacenters.push(Datacenter::consul(bin, &format!("{name}-consul"), 1));
         }
-        sites
+        datacenters
     };
     if ["names", "overload", "writes", "syncs", "change"].into_iter().any(on) {
-        let mut sites = make("site");
-        for site in &mut sites {
-            site.start();
+        let mut datacenters = make("site");
+        for datacenter in &mut datacenters {
+            datacenter.start();
         }
         if on("names") || on("overload") {
-            for site in &sites {
-                names::fill(&runtime, site);
+            for datacenter in &datacenters {
+                names::fill(&runtime, datacenter);
             }
         }
         if on("names") {
-            names::rows(&mut table, &sites, rounds);
+            names::rows(&mut table, &datacenters, rounds);
         }
         if on("overload") {
-            names::overload(&mut table, &sites);
+            names::overload(&mut table, &datacenters);
         }
         let etcd = (on("writes") || on("syncs")).then(|| etcd::Etcd::start(&runtime)).flatten();
         if on("writes") {
-            writes::rows(&runtime, &mut table, &sites, etcd.as_ref(), rounds);
+            writes::rows(&runtime, &mut table, &datacenters, etcd.as_ref(), rounds);
         }
         if on("syncs") {
-            writes::syncs(&runtime, &mut table, &sites, etcd.as_ref());
+            writes::syncs(&runtime, &mut table, &datacenters, etcd.as_ref());
         }
         drop(etcd);
         if on("change") {
-            writes::change(&runtime, &mut table, &sites, rounds);
+            writes::change(&runtime, &mut table, &datacenters, rounds);
         }
     }
     if on("history") {
@@ -91,47 +91,47 @@ fn main() {
         }
     }
     if on("stall") {
-        for mut site in make("stall") {
-            site.start();
-            writes::stall(&runtime, &mut table, &mut site);
+        for mut datacenter in make("stall") {
+            datacenter.start();
+            writes::stall(&runtime, &mut table, &mut datacenter);
         }
     }
     if on("readers") {
-        for mut site in make("readers") {
-            site.start();
-            size::readers(&runtime, &mut table, &site);
+        for mut datacenter in make("readers") {
+            datacenter.start();
+            size::readers(&runtime, &mut table, &datacenter);
         }
-        for mut site in make("loners") {
-            site.start();
-            size::loners(&runtime, &mut table, &site);
+        for mut datacenter in make("loners") {
+            datacenter.start();
+            size::loners(&runtime, &mut table, &datacenter);
         }
         size::bare_waiters(&runtime, &mut table);
     }
     if on("views") {
-        for mut site in make("views") {
-            site.start();
-            size::views(&runtime, &mut table, &site);
+        for mut datacenter in make("views") {
+            datacenter.start();
+            size::views(&runtime, &mut table, &datacenter);
         }
     }
     if on("failure") {
         size::failure(&mut table, consul.as_deref());
     }
     if on("size") {
-        for mut site in make("size") {
-            site.start();
-            size::registrations(&runtime, &mut table, &site);
+        for mut datacenter in make("size") {
+            datacenter.start();
+            size::registrations(&runtime, &mut table, &datacenter);
         }
     }
     if on("checks") {
-        for mut site in make("checks") {
-            site.start();
-            checks::rows(&runtime, &mut table, &site);
+        for mut datacenter in make("checks") {
+            datacenter.start();
+            checks::rows(&runtime, &mut table, &datacenter);
         }
     }
     if on("lists") {
-        for mut site in make("lists") {
-            site.start();
-            lists::rows(&runtime, &mut table, &site);
+        for mut datacenter in make("lists") {
+            datacenter.start();
+            lists::rows(&runtime, &mut table, &datacenter);
         }
     }
     table.print();

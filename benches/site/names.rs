@@ -15,10 +15,10 @@ use tokio::runtime::Runtime;
 
 use crate::client::put_all;
 use crate::paced::{self, Echo};
-use crate::subject::Site;
+use crate::subject::Datacenter;
 
 /// Instances of the large service.
-const LARGE: usize = 5_000;
+const LARGE_SERVICE_INSTANCES: usize = 5_000;
 
 /// The same names as [`Knot::names`].
 fn names() -> Vec<String> {
@@ -26,8 +26,8 @@ fn names() -> Vec<String> {
 }
 
 /// Registers twenty services with ten instances each, and one with five thousand.
-pub fn fill(runtime: &Runtime, site: &Site) {
-    let port = site.leader().http;
+pub fn fill(runtime: &Runtime, datacenter: &Datacenter) {
+    let port = datacenter.leader().http;
     let one = |service: String, node: usize, address: String| {
         let body = json!({
             "Node": format!("ext-{node}"), "Address": "10.200.0.1", "SkipNodeUpdate": node >= 100_000,
@@ -38,10 +38,10 @@ pub fn fill(runtime: &Runtime, site: &Site) {
     runtime.block_on(put_all(port, 16, 200, move |n| {
         one(format!("bench-{}", n / 10), n % 10, format!("10.{}.0.{}", n / 10, n % 10))
     }));
-    runtime.block_on(put_all(port, 16, LARGE, move |n| {
+    runtime.block_on(put_all(port, 16, LARGE_SERVICE_INSTANCES, move |n| {
         one("large".to_owned(), n % 100, format!("10.100.{}.{}", n / 250, n % 250)).with_id(n)
     }));
-    let agent = site.agent();
+    let agent = datacenter.agent();
     for name in names().iter().map(String::as_str).chain(["large.service.consul"]) {
         wait(name, Duration::from_secs(30), || {
             let reply = agent.dig(&format!("{name}."), hickory_proto::rr::RecordType::A)?;
@@ -64,30 +64,36 @@ impl WithId for (String, Vec<u8>) {
 }
 
 /// Rows 3 and 5.
-pub fn rows(table: &mut Table, sites: &[Site], rounds: usize) {
+pub fn rows(table: &mut Table, datacenters: &[Datacenter], rounds: usize) {
     let knot = Knot::start();
-    let ask = |kind: &str| -> Vec<String> { names().iter().map(|n| format!("{n} {kind}")).collect() };
+    let queries_of = |kind: &str| -> Vec<String> { names().iter().map(|n| format!("{n} {kind}")).collect() };
     let large = vec!["large.service.consul A".to_owned()];
     for _ in 0..rounds {
-        for site in sites {
-            let agent = site.agent();
+        for datacenter in datacenters {
+            let agent = datacenter.agent();
             let mut measure = |row: &str, questions: &[String], options: &[&str]| {
                 dnsperf(agent.dns, questions, 1, options);
                 let (DnsperfResult { rate, lost, .. }, cpu) =
                     usage::measured(&[agent.pid()], || dnsperf(agent.dns, questions, 5, options));
-                table.add(row, "answers per CPU-second", true, site.kind(), rate * 5.0 / cpu);
-                table.add(&format!("{row}: lost"), "questions", false, site.kind(), lost);
+                table.add(row, "answers per CPU-second", true, datacenter.kind(), rate * 5.0 / cpu);
+                table.add(&format!("{row}: lost"), "questions", false, datacenter.kind(), lost);
                 rate * 5.0 / cpu
             };
-            measure("3 DNS SRV of 10 targets, EDNS, client agent", &ask("SRV"), &["-e"]);
-            measure("3 DNS A over TCP, client agent", &ask("A"), &["-m", "tcp"]);
+            measure("3 DNS SRV of 10 targets, EDNS, client agent", &queries_of("SRV"), &["-e"]);
+            measure("3 DNS A over TCP, client agent", &queries_of("A"), &["-m", "tcp"]);
             // Few concurrent queries, because Consul takes 0.1 s for each: with a hundred, all of them would time out.
             let few = ["-q", "4"];
-            let ten = measure("5 DNS A of 10 instances", &ask("A"), &few);
+            let ten = measure("5 DNS A of 10 instances", &queries_of("A"), &few);
             let many = measure("5 DNS A of 5,000 instances", &large, &few);
-            table.add("5 cost of 5,000 instances over that of 10", "times", false, site.kind(), ten / many);
+            table.add("5 cost of 5,000 instances over that of 10", "times", false, datacenter.kind(), ten / many);
             let times: Vec<f64> = (0..50).map(|_| whole(agent.dns, "large.service.consul")).collect();
-            table.add("5 5,000 instances over TCP, as many as fit", "ms", false, site.kind(), quantile(&times, 0.5));
+            table.add(
+                "5 5,000 instances over TCP, as many as fit",
+                "ms",
+                false,
+                datacenter.kind(),
+                quantile(&times, 0.5),
+            );
         }
         if let Some(knot) = &knot {
             let questions: Vec<String> = knot.names().iter().map(|n| format!("{n} A")).collect();
@@ -148,22 +154,22 @@ impl Drop for Share {
 }
 
 /// Row 4.
-pub fn overload(table: &mut Table, sites: &[Site]) {
+pub fn overload(table: &mut Table, datacenters: &[Datacenter]) {
     let names = names();
     let time = Duration::from_secs(5);
-    for site in sites {
-        let agent = site.agent();
+    for datacenter in datacenters {
+        let agent = datacenter.agent();
         // Half of the maximum rate, limited to what the load generator can sustain.
         let half = (load::dns(agent.dns, &names, 3) / 2.0).min(40_000.0);
         let echo = Echo::start();
-        let bare = quantile(&paced::ask(echo.port, &names, half, time).times, 0.99);
-        let ours = paced::ask(agent.dns, &names, half, time);
-        table.add("4 DNS at half the greatest rate, p99", "ms", false, site.kind(), quantile(&ours.times, 0.99));
+        let bare = quantile(&paced::send_queries(echo.port, &names, half, time).times, 0.99);
+        let ours = paced::send_queries(agent.dns, &names, half, time);
+        table.add("4 DNS at half the greatest rate, p99", "ms", false, datacenter.kind(), quantile(&ours.times, 0.99));
         table.add(
             "4 the same over that of a UDP echo",
             "times",
             false,
-            site.kind(),
+            datacenter.kind(),
             quantile(&ours.times, 0.99) / bare,
         );
         drop(echo);
@@ -171,12 +177,12 @@ pub fn overload(table: &mut Table, sites: &[Site]) {
             println!("no share of a core can be set here: the overload of row 4 is left out");
             continue;
         };
-        let most = load::dns(agent.dns, &names, 5);
-        let over = paced::ask(agent.dns, &names, 3.0 * most, Duration::from_secs(10));
-        let good = over.good(Duration::from_secs(2)) / most;
-        println!("  {} greatest {most:.0}/s of 15 % of a core, offered {:.0}/s", site.kind(), over.offered);
-        table.add("4 goodput at 3 times the greatest rate", "of the greatest", true, site.kind(), good);
-        table.add("4 the oldest answer then", "ms", false, site.kind(), quantile(&over.times, 1.0));
-        table.add("4 p99 of the answers then", "ms", false, site.kind(), quantile(&over.times, 0.99));
+        let max_rate = load::dns(agent.dns, &names, 5);
+        let over = paced::send_queries(agent.dns, &names, 3.0 * max_rate, Duration::from_secs(10));
+        let good = over.good(Duration::from_secs(2)) / max_rate;
+        println!("  {} greatest {max_rate:.0}/s of 15 % of a core, offered {:.0}/s", datacenter.kind(), over.offered);
+        table.add("4 goodput at 3 times the greatest rate", "of the greatest", true, datacenter.kind(), good);
+        table.add("4 the oldest answer then", "ms", false, datacenter.kind(), quantile(&over.times, 1.0));
+        table.add("4 p99 of the answers then", "ms", false, datacenter.kind(), quantile(&over.times, 0.99));
     }
 }

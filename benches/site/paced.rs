@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 /// The number of sockets, each of which allows 65,536 outstanding queries.
 const SOCKETS: usize = 16;
 /// How long to wait for responses after the last query.
-const LINGER: Duration = Duration::from_secs(4);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The results.
 pub struct Paced {
@@ -38,7 +38,7 @@ fn question(name: &str) -> Vec<u8> {
 }
 
 /// Queries these names in turn, at this rate and for this time.
-pub fn ask(port: u16, names: &[String], rate: f64, time: Duration) -> Paced {
+pub fn send_queries(port: u16, names: &[String], rate: f64, time: Duration) -> Paced {
     let sockets: Vec<UdpSocket> = (0..SOCKETS)
         .map(|_| {
             let socket = UdpSocket::bind(("127.0.0.1", 0)).unwrap();
@@ -57,14 +57,15 @@ pub fn ask(port: u16, names: &[String], rate: f64, time: Duration) -> Paced {
     loop {
         let now = Instant::now();
         let running = now - began < time;
-        if !running && now - last > LINGER {
+        if !running && now - last > RESPONSE_TIMEOUT {
             break;
         }
         let due = if running { ((now - began).as_secs_f64() * rate) as usize } else { number };
         // Read responses in between, even if sending is behind schedule.
         let until = due.min(number + 64);
         while number < until {
-            let (socket, id) = (number % SOCKETS, number / SOCKETS % 65_536);
+            let socket = number % SOCKETS;
+            let id = number / SOCKETS % 65_536;
             let which = number % questions.len();
             let question = &mut questions[which];
             question[..2].copy_from_slice(&u16::try_from(id).unwrap().to_be_bytes());
@@ -103,10 +104,10 @@ impl Echo {
         socket.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
         let port = socket.local_addr().unwrap().port();
         let stop = std::sync::Arc::new(std::sync::atomic::AtomicBool::new(false));
-        let told = stop.clone();
+        let stop_flag = stop.clone();
         let thread = std::thread::spawn(move || {
             let mut buffer = [0; 4096];
-            while !told.load(std::sync::atomic::Ordering::Relaxed) {
+            while !stop_flag.load(std::sync::atomic::Ordering::Relaxed) {
                 if let Ok((n, from)) = socket.recv_from(&mut buffer) {
                     buffer[7] = 1;
                     let _ = socket.send_to(&buffer[..n], from);

@@ -10,7 +10,7 @@ use causeway_testkit::harness::{Dir, SOON};
 use causeway_testkit::table::median;
 
 const WRITES: usize = 1000;
-const ENTRY: usize = 256;
+const ENTRY_BYTES: usize = 256;
 
 /// A file whose blocks exist, so that a sync writes no metadata.
 struct Log {
@@ -21,7 +21,7 @@ struct Log {
 impl Log {
     fn create(dir: &Dir, name: &str) -> Self {
         let mut file = File::create(dir.0.join(name)).unwrap();
-        file.write_all(&vec![0; WRITES * ENTRY]).unwrap();
+        file.write_all(&vec![0; WRITES * ENTRY_BYTES]).unwrap();
         file.sync_all().unwrap();
         Self { file, end: 0 }
     }
@@ -44,7 +44,7 @@ fn connection() -> (TcpStream, TcpStream) {
 
 /// Writes each entry, then sends the end of its log to `acknowledge`.
 fn follow(mut leader: TcpStream, mut log: Log, acknowledge: SocketAddr) {
-    let (socket, mut entry) = (UdpSocket::bind(("127.0.0.1", 0)).unwrap(), [0; ENTRY]);
+    let (socket, mut entry) = (UdpSocket::bind(("127.0.0.1", 0)).unwrap(), [0; ENTRY_BYTES]);
     while leader.read_exact(&mut entry).is_ok() {
         log.append(&entry);
         let _ = socket.send_to(&log.end.to_be_bytes(), acknowledge);
@@ -53,7 +53,7 @@ fn follow(mut leader: TcpStream, mut log: Log, acknowledge: SocketAddr) {
 
 /// Answers each entry once it is on its own disk and on that of the faster follower.
 fn lead(mut client: TcpStream, mut log: Log, mut followers: [TcpStream; 2], acknowledged: &UdpSocket) {
-    let (mut entry, mut end) = ([0; ENTRY], [0; 8]);
+    let (mut entry, mut end) = ([0; ENTRY_BYTES], [0; 8]);
     while client.read_exact(&mut entry).is_ok() {
         for follower in &mut followers {
             follower.write_all(&entry).unwrap();
@@ -81,7 +81,7 @@ pub fn latency() -> f64 {
         scope.spawn(move || lead(far, log, followers, acknowledged));
         let write = |_| {
             let at = Instant::now();
-            leader.write_all(&[b'v'; ENTRY]).unwrap();
+            leader.write_all(&[b'v'; ENTRY_BYTES]).unwrap();
             leader.read_exact(&mut [0]).unwrap();
             at.elapsed().as_secs_f64() * 1e3
         };

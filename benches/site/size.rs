@@ -13,12 +13,12 @@ use tokio::task::JoinSet;
 
 use crate::client::{Conn, put_all};
 use crate::setting;
-use crate::subject::Site;
+use crate::subject::Datacenter;
 
-const LONER: &str = "14 memory of one who waits for a key of its own, at all servers";
+const SINGLE_WAITER_ROW: &str = "14 memory of one who waits for a key of its own, at all servers";
 
-fn server_ports(site: &Site) -> Vec<u16> {
-    site.nodes().iter().filter(|n| n.part == Part::Server).map(|n| n.http).collect()
+fn server_ports(datacenter: &Datacenter) -> Vec<u16> {
+    datacenter.nodes().iter().filter(|n| n.part == Part::Server).map(|n| n.http).collect()
 }
 
 /// Starts this number of blocking queries, distributed among these ports, each on its own connection. The tasks return the time and the
@@ -26,7 +26,8 @@ fn server_ports(site: &Site) -> Vec<u16> {
 async fn wait_all(ports: &[u16], count: usize, path: impl Fn(usize) -> String) -> JoinSet<(Instant, usize)> {
     let mut tasks = JoinSet::new();
     for n in 0..count {
-        let (path, port) = (path(n), ports[n % ports.len()]);
+        let path = path(n);
+        let port = ports[n % ports.len()];
         tasks.spawn(async move {
             let mut conn = Conn::open(port).await.expect("a connection");
             let first = conn.call("GET", &path, b"").await.expect("an answer").index;
@@ -44,23 +45,25 @@ async fn wait_all(ports: &[u16], count: usize, path: impl Fn(usize) -> String) -
 }
 
 /// Row 14: the latency of a change, and the memory per blocking query, if all of them wait for the same service.
-pub fn readers(runtime: &Runtime, table: &mut Table, site: &Site) {
+pub fn readers(runtime: &Runtime, table: &mut Table, datacenter: &Datacenter) {
     let count = setting("READERS", 10_000);
-    let (servers, path) = (site.server_pids(), "/v1/health/service/watched");
+    let servers = datacenter.server_pids();
+    let path = "/v1/health/service/watched";
     let change = |port: u16| {
         json!({"Node": "watched", "Address": "10.0.0.1", "Service": {"Service": "watched", "Port": port}}).to_string()
     };
-    site.leader().put("/v1/catalog/register", &change(1)).ok().unwrap();
+    datacenter.leader().put("/v1/catalog/register", &change(1)).ok().unwrap();
     let before = kb(&servers);
     let (times, bytes, waiting) = runtime.block_on(async {
-        let mut tasks = wait_all(&server_ports(site), count, |_| path.to_owned()).await;
+        let mut tasks = wait_all(&server_ports(datacenter), count, |_| path.to_owned()).await;
         let waiting = kb(&servers);
         let at = Instant::now();
-        let mut writer = Conn::open(site.leader().http).await.expect("a connection");
+        let mut writer = Conn::open(datacenter.leader().http).await.expect("a connection");
         let body = change(2);
         let written = writer.call("PUT", "/v1/catalog/register", body.as_bytes()).await.expect("an answer");
         assert_eq!(written.code, 200);
-        let (mut times, mut bytes) = (Vec::new(), 0);
+        let mut times = Vec::new();
+        let mut bytes = 0;
         while let Some(done) = tasks.join_next().await {
             let (when, size) = done.expect("a reader");
             times.push(when.saturating_duration_since(at).as_secs_f64());
@@ -69,28 +72,36 @@ pub fn readers(runtime: &Runtime, table: &mut Table, site: &Site) {
         (times, bytes, waiting)
     });
     let row = format!("14 one change to {count} waiting readers");
-    table.add(&format!("{row}: the last"), "s", false, site.kind(), quantile(&times, 1.0));
-    table.add("14 bytes a reader", "bytes", false, site.kind(), bytes as f64 / count as f64);
+    table.add(&format!("{row}: the last"), "s", false, datacenter.kind(), quantile(&times, 1.0));
+    table.add("14 bytes a reader", "bytes", false, datacenter.kind(), bytes as f64 / count as f64);
     let each = (waiting - before) / count as f64;
-    table.add("14 memory of one who waits, at all servers", "kB", false, site.kind(), each);
+    table.add("14 memory of one who waits, at all servers", "kB", false, datacenter.kind(), each);
 }
 
 /// The second part of row 14: the memory per blocking query if each waits for a different key, so that nothing can be shared. Requires a
 /// new datacenter.
-pub fn loners(runtime: &Runtime, table: &mut Table, site: &Site) {
-    table.add(LONER, "kB", false, site.kind(), loner_kb(runtime, &site.server_pids(), &server_ports(site)));
+pub fn loners(runtime: &Runtime, table: &mut Table, datacenter: &Datacenter) {
+    table.add(
+        SINGLE_WAITER_ROW,
+        "kB",
+        false,
+        datacenter.kind(),
+        loner_kb(runtime, &datacenter.server_pids(), &server_ports(datacenter)),
+    );
 }
 
 /// The limit of that: the memory of a connection to bare hyper whose request waits.
 pub fn bare_waiters(runtime: &Runtime, table: &mut Table) {
     let absent = Answer { code: 404, headers: Vec::new(), body: Vec::new() };
     let servers = [(); 3].map(|()| Bare::http(&absent));
-    let (pids, ports) = (servers.each_ref().map(Bare::pid), servers.each_ref().map(|server| server.addr.port()));
-    table.add(LONER, "kB", false, "floor", loner_kb(runtime, &pids, &ports));
+    let pids = servers.each_ref().map(Bare::pid);
+    let ports = servers.each_ref().map(|server| server.addr.port());
+    table.add(SINGLE_WAITER_ROW, "kB", false, "floor", loner_kb(runtime, &pids, &ports));
 }
 
 fn loner_kb(runtime: &Runtime, servers: &[u32], ports: &[u16]) -> f64 {
-    let (count, before) = (setting("READERS", 10_000), kb(servers));
+    let count = setting("READERS", 10_000);
+    let before = kb(servers);
     let waiting = runtime.block_on(async {
         // Dropping the tasks closes their connections.
         let _tasks = wait_all(ports, count, |n| format!("/v1/kv/own/{n}")).await;
@@ -100,7 +111,7 @@ fn loner_kb(runtime: &Runtime, servers: &[u32], ports: &[u16]) -> f64 {
 }
 
 /// A thousand services that an agent subscribes to: the memory of each on the agent and servers, and the latency of a change.
-pub fn views(runtime: &Runtime, table: &mut Table, site: &Site) {
+pub fn views(runtime: &Runtime, table: &mut Table, datacenter: &Datacenter) {
     let count = setting("VIEWS", 1_000);
     let service = move |n: usize, port: usize| {
         let body = json!({
@@ -109,8 +120,9 @@ pub fn views(runtime: &Runtime, table: &mut Table, site: &Site) {
         });
         ("/v1/catalog/register".to_owned(), body.to_string().into_bytes())
     };
-    runtime.block_on(put_all(site.leader().http, 16, count, move |n| service(n, 1)));
-    let (agent, servers) = (site.agent(), site.server_pids());
+    runtime.block_on(put_all(datacenter.leader().http, 16, count, move |n| service(n, 1)));
+    let agent = datacenter.agent();
+    let servers = datacenter.server_pids();
     let before = [kb(&[agent.pid()]), kb(&servers)];
     let shown = async |conn: &mut Conn, n: usize| {
         let path = format!("/v1/health/service/viewed-{n}?cached");
@@ -124,11 +136,17 @@ pub fn views(runtime: &Runtime, table: &mut Table, site: &Site) {
     });
     let after = [kb(&[agent.pid()]), kb(&servers)];
     for (name, (after, before)) in ["the agent", "all servers"].into_iter().zip(after.into_iter().zip(before)) {
-        table.add(&format!("memory of a view at {name}"), "kB", false, site.kind(), (after - before) / count as f64);
+        table.add(
+            &format!("memory of a view at {name}"),
+            "kB",
+            false,
+            datacenter.kind(),
+            (after - before) / count as f64,
+        );
     }
     let times: Vec<f64> = runtime.block_on(async {
         let mut conn = Conn::open(agent.http).await.expect("a connection");
-        let mut writer = Conn::open(site.leader().http).await.expect("a connection");
+        let mut writer = Conn::open(datacenter.leader().http).await.expect("a connection");
         let mut times = Vec::new();
         for n in (0..count).step_by(10) {
             let old = shown(&mut conn, n).await.index;
@@ -142,18 +160,18 @@ pub fn views(runtime: &Runtime, table: &mut Table, site: &Site) {
         times
     });
     let row = format!("a change to one of {count} views of an agent, from the write's start, p50");
-    table.add(&row, "ms", false, site.kind(), quantile(&times, 0.5));
+    table.add(&row, "ms", false, datacenter.kind(), quantile(&times, 0.5));
 }
 
 /// Row 17.
-pub fn registrations(runtime: &Runtime, table: &mut Table, site: &Site) {
+pub fn registrations(runtime: &Runtime, table: &mut Table, datacenter: &Datacenter) {
     let count = setting("INSTANCES", 100_000);
-    let leader = site.leader();
-    for (who, pid) in [("agent", site.agent().pid()), ("leader", leader.pid())] {
-        let row = format!("17 memory of an idle {who}");
-        table.add(&row, "MB", false, site.kind(), kb(&[pid]) / 1024.0);
+    let leader = datacenter.leader();
+    for (name, pid) in [("agent", datacenter.agent().pid()), ("leader", leader.pid())] {
+        let row = format!("17 memory of an idle {name}");
+        table.add(&row, "MB", false, datacenter.kind(), kb(&[pid]) / 1024.0);
         let own = usage::status_kb(pid, "RssAnon") / 1024.0;
-        table.add(&format!("{row}, without pages of files"), "MB", false, site.kind(), own);
+        table.add(&format!("{row}, without pages of files"), "MB", false, datacenter.kind(), own);
     }
     let before = kb(&[leader.pid()]);
     let registration = |n: usize| {
@@ -165,53 +183,53 @@ pub fn registrations(runtime: &Runtime, table: &mut Table, site: &Site) {
         ("/v1/catalog/register".to_owned(), body.to_string().into_bytes())
     };
     let load = || runtime.block_on(put_all(leader.http, 64, count, registration));
-    let ((rate, cpu), busy) = usage::busy(|| usage::measured(&site.server_pids(), load));
-    table.add("17 registrations of an instance with a check", "registrations/s", true, site.kind(), rate);
-    table.add("17 CPU of all servers for one", "ms", false, site.kind(), cpu * 1e3 / count as f64);
-    table.add("17 the cores are busy", "%", false, site.kind(), busy);
-    let held = kb(&[leader.pid()]) - before;
-    table.add("17 memory of the leader for an instance", "kB", false, site.kind(), held / count as f64);
-    table.add("17 memory of the leader then", "MB", false, site.kind(), kb(&[leader.pid()]) / 1024.0);
+    let ((rate, cpu), busy) = usage::busy(|| usage::measured(&datacenter.server_pids(), load));
+    table.add("17 registrations of an instance with a check", "registrations/s", true, datacenter.kind(), rate);
+    table.add("17 CPU of all servers for one", "ms", false, datacenter.kind(), cpu * 1e3 / count as f64);
+    table.add("17 the cores are busy", "%", false, datacenter.kind(), busy);
+    let growth = kb(&[leader.pid()]) - before;
+    table.add("17 memory of the leader for an instance", "kB", false, datacenter.kind(), growth / count as f64);
+    table.add("17 memory of the leader then", "MB", false, datacenter.kind(), kb(&[leader.pid()]) / 1024.0);
 }
 
 /// Row 16: the time until all nodes have detected the failure of an agent, and have removed its service from DNS.
 pub fn failure(table: &mut Table, consul: Option<&str>) {
     let agents = setting("AGENTS", 30);
-    let mut sites = vec![Site::causeway("failure-ours", agents)];
+    let mut datacenters = vec![Datacenter::causeway("failure-ours", agents)];
     if let Some(bin) = consul {
-        sites.push(Site::consul(bin, "failure-consul", agents));
+        datacenters.push(Datacenter::consul(bin, "failure-consul", agents));
     }
-    for mut site in sites {
-        site.start();
-        let name = site.last_mut().name.clone();
+    for mut datacenter in datacenters {
+        datacenter.start();
+        let name = datacenter.last_mut().name.clone();
         let definition = json!({"Name": "mortal", "Port": 80, "Check": {"TTL": "1h", "Status": "passing"}});
-        for node in site.nodes().iter().rev().take(2) {
+        for node in datacenter.nodes().iter().rev().take(2) {
             node.put("/v1/agent/service/register", &definition.to_string()).ok().unwrap();
         }
         wait("both instances in DNS", Duration::from_secs(20), || {
-            let reply = site.agent().dig("mortal.service.consul.", hickory_proto::rr::RecordType::SRV)?;
+            let reply = datacenter.agent().dig("mortal.service.consul.", hickory_proto::rr::RecordType::SRV)?;
             if reply.answers.len() == 2 { Ok(()) } else { Err(format!("{reply:?}")) }
         });
-        site.last_mut().kill();
+        datacenter.last_mut().kill();
         let began = Instant::now();
-        let mut left: Vec<usize> = (0..site.nodes().len() - 1).collect();
+        let mut left: Vec<usize> = (0..datacenter.nodes().len() - 1).collect();
         let mut first = None;
         while !left.is_empty() {
             assert!(began.elapsed() < Duration::from_secs(60), "{} do not know after a minute", left.len());
             left.retain(|n| {
-                let members = site.nodes()[*n].get("/v1/agent/members").json().unwrap_or_default();
+                let members = datacenter.nodes()[*n].get("/v1/agent/members").json().unwrap_or_default();
                 let dead = |m: &serde_json::Value| m["Name"] == name.as_str() && m["Status"] == 4;
                 !members.as_array().is_some_and(|m| m.iter().any(dead))
             });
-            if first.is_none() && left.len() < site.nodes().len() - 1 {
+            if first.is_none() && left.len() < datacenter.nodes().len() - 1 {
                 first = Some(began.elapsed());
             }
         }
         let last = began.elapsed();
-        let kind = site.kind();
+        let kind = datacenter.kind();
         table.add("16 agent killed to the first observer", "s", false, kind, first.unwrap_or(last).as_secs_f64());
         table.add("16 agent killed to the last observer", "s", false, kind, last.as_secs_f64());
-        for node in site.nodes().iter().filter(|n| n.child.is_some() && n.part == Part::Agent) {
+        for node in datacenter.nodes().iter().filter(|n| n.child.is_some() && n.part == Part::Agent) {
             wait("one instance in DNS", Duration::from_secs(60), || {
                 let reply = node.dig("mortal.service.consul.", hickory_proto::rr::RecordType::SRV)?;
                 if reply.answers.len() == 1 { Ok(()) } else { Err(format!("{reply:?}")) }

@@ -6,22 +6,21 @@ use causeway_testkit::harness::{Dir, Federation, Node, Part, wait};
 use serde_json::json;
 
 /// Timeout for starting all nodes.
-const SOON: Duration = Duration::from_secs(90);
+const START_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// A datacenter with three servers and several agents.
-pub struct Site {
+pub struct Datacenter {
     federation: Federation,
     consul: Option<String>,
 }
 
-impl Site {
+impl Datacenter {
     /// A Causeway datacenter.
     pub fn causeway(name: &str, agents: usize) -> Self {
         let mut federation = Federation::prepare(name, 1, 3);
         for n in 2..=agents {
             let node = Node::new(&format!("dc1-agent-{n}"), "dc1", Part::Agent, &federation.dir.0);
-            let like: serde_json::Value = federation.agent("dc1").config();
-            let mut config = like;
+            let mut config = federation.agent("dc1").config();
             node.set_identity(&mut config);
             node.write_config(&config);
             federation.nodes.push(node);
@@ -73,7 +72,7 @@ impl Site {
         }
         let size = self.nodes().len();
         for node in self.nodes() {
-            wait(&format!("{} to know all", node.name), SOON, || {
+            wait(&format!("{} to know all", node.name), START_TIMEOUT, || {
                 let members = node.get("/v1/agent/members").ok()?.json()?;
                 let alive = members.as_array().map_or(0, |m| m.iter().filter(|m| m["Status"] == 1).count());
                 let known = node.get("/v1/catalog/nodes").ok()?.json()?.as_array().map_or(0, Vec::len);

@@ -10,7 +10,7 @@ use tokio::runtime::Runtime;
 
 use crate::client::{Conn, put_all, puts};
 use crate::etcd::Etcd;
-use crate::subject::Site;
+use crate::subject::Datacenter;
 use crate::{quorum, setting};
 
 fn key(n: usize) -> (String, Vec<u8>) {
@@ -18,31 +18,34 @@ fn key(n: usize) -> (String, Vec<u8>) {
 }
 
 /// Rows 9 and 10.
-pub fn rows(runtime: &Runtime, table: &mut Table, sites: &[Site], etcd: Option<&Etcd>, rounds: usize) {
-    let (alone, time) = ("9 KV put, one client, p50", Duration::from_secs(4));
+pub fn rows(runtime: &Runtime, table: &mut Table, datacenters: &[Datacenter], etcd: Option<&Etcd>, rounds: usize) {
+    let alone = "9 KV put, one client, p50";
+    let time = Duration::from_secs(4);
     for _ in 0..rounds {
         table.add(alone, "ms", false, "floor", quorum::latency());
         for clients in [1, 64, 256] {
-            let mut measure = |who: &str, pids: &[u32], load: &dyn Fn() -> (f64, Vec<f64>)| {
+            let mut measure = |name: &str, pids: &[u32], load: &dyn Fn() -> (f64, Vec<f64>)| {
                 let (((rate, times), cpu), busy) = usage::busy(|| usage::measured(pids, load));
                 let row = if clients == 1 { "9 KV put, one client" } else { &format!("10 KV put, {clients} clients") };
                 if clients == 1 {
-                    table.add(alone, "ms", false, who, quantile(&times, 0.5));
+                    table.add(alone, "ms", false, name, quantile(&times, 0.5));
                 } else {
-                    table.add(row, "puts/s", true, who, rate);
+                    table.add(row, "puts/s", true, name, rate);
                 }
                 table.add(
                     &format!("{row}: CPU of all servers for one"),
                     "ms",
                     false,
-                    who,
+                    name,
                     cpu * 1e3 / times.len() as f64,
                 );
-                table.add(&format!("{row}: the cores are busy"), "%", false, who, busy);
+                table.add(&format!("{row}: the cores are busy"), "%", false, name, busy);
             };
-            for site in sites {
-                let port = site.leader().http;
-                measure(site.kind(), &site.server_pids(), &|| runtime.block_on(puts(port, clients, time, key)));
+            for datacenter in datacenters {
+                let port = datacenter.leader().http;
+                measure(datacenter.kind(), &datacenter.server_pids(), &|| {
+                    runtime.block_on(puts(port, clients, time, key))
+                });
             }
             if let Some(etcd) = etcd {
                 measure("etcd", &etcd.pids(), &|| etcd.puts(runtime, clients, time));
@@ -68,13 +71,13 @@ fn counted(pid: u32, load: impl FnOnce() -> (f64, Vec<f64>)) -> Option<(f64, Vec
 }
 
 /// Row 11.
-pub fn syncs(runtime: &Runtime, table: &mut Table, sites: &[Site], etcd: Option<&Etcd>) {
+pub fn syncs(runtime: &Runtime, table: &mut Table, datacenters: &[Datacenter], etcd: Option<&Etcd>) {
     let time = Duration::from_secs(5);
     let row = "11 fdatasync calls a write, 64 clients, at the leader";
-    for site in sites {
-        let leader = site.leader();
+    for datacenter in datacenters {
+        let leader = datacenter.leader();
         if let Some((count, times)) = counted(leader.pid(), || runtime.block_on(puts(leader.http, 64, time, key))) {
-            table.add(row, "calls", false, site.kind(), count / times.len() as f64);
+            table.add(row, "calls", false, datacenter.kind(), count / times.len() as f64);
         }
     }
     if let Some(etcd) = etcd {
@@ -86,39 +89,41 @@ pub fn syncs(runtime: &Runtime, table: &mut Table, sites: &[Site], etcd: Option<
 }
 
 /// The size of the state of a datacenter in production: this number of keys with 1 KiB each.
-const STATE: usize = 100_000;
+const STATE_KEYS: usize = 100_000;
 
-fn fill(runtime: &Runtime, site: &Site) {
+fn fill(runtime: &Runtime, datacenter: &Datacenter) {
     let next = |n: usize| (format!("/v1/kv/state/{n}"), vec![b's'; 1024]);
-    runtime.block_on(put_all(site.leader().http, 32, STATE, next));
+    runtime.block_on(put_all(datacenter.leader().http, 32, STATE_KEYS, next));
 }
 
 /// Row 11 after many writes: compares a datacenter that has the state and has processed many writes with a new one. They are measured in
 /// turn, so that other load on the machine affects both.
-pub fn history(runtime: &Runtime, table: &mut Table, old: &Site, new: &Site, rounds: usize) {
+pub fn history(runtime: &Runtime, table: &mut Table, old: &Datacenter, new: &Datacenter, rounds: usize) {
     fill(runtime, old);
-    let (size, megabytes) = (128 * 1024, setting("HISTORY_MB", 4096));
+    let size = 128 * 1024;
+    let megabytes = setting("HISTORY_MB", 4096);
     let big = move |n: usize| (format!("/v1/kv/history/{}", n % 64), vec![b'h'; size]);
     runtime.block_on(put_all(old.leader().http, 8, megabytes * 1024 * 1024 / size, big));
     // Flush the disk cache, so that it does not slow down the first measurement.
     std::process::Command::new("sync").status().expect("sync");
     for _ in 0..rounds {
-        for (site, name) in [(old, "with a history"), (new, "new")] {
+        for (datacenter, name) in [(old, "with a history"), (new, "new")] {
             // Use a limited set of keys, so that the state of the new datacenter remains small.
             let few = |n: usize| key(n % 1000);
-            let (rate, times) = runtime.block_on(puts(site.leader().http, 64, Duration::from_secs(4), few));
+            let (rate, times) = runtime.block_on(puts(datacenter.leader().http, 64, Duration::from_secs(4), few));
             let row = format!("11 KV put, 64 clients, a site {name}");
-            table.add(&format!("{row}: p99"), "ms", false, site.kind(), quantile(&times, 0.99));
-            table.add(&row, "puts/s", true, site.kind(), rate);
+            table.add(&format!("{row}: p99"), "ms", false, datacenter.kind(), quantile(&times, 0.99));
+            table.add(&row, "puts/s", true, datacenter.kind(), rate);
         }
     }
 }
 
 /// The impact of snapshots on writers: the highest latency for 16 clients, first in normal operation, then while a server without data
-/// receives a snapshot of [`STATE`] keys.
-pub fn stall(runtime: &Runtime, table: &mut Table, site: &mut Site) {
-    fill(runtime, site);
-    let (port, kind) = (site.leader().http, site.kind());
+/// receives a snapshot of [`STATE_KEYS`] keys.
+pub fn stall(runtime: &Runtime, table: &mut Table, datacenter: &mut Datacenter) {
+    fill(runtime, datacenter);
+    let port = datacenter.leader().http;
+    let kind = datacenter.kind();
     let longest = move |runtime: &Runtime| {
         let few = |n: usize| key(n % 1000);
         let times = runtime.block_on(puts(port, 16, Duration::from_secs(12), few)).1;
@@ -129,11 +134,15 @@ pub fn stall(runtime: &Runtime, table: &mut Table, site: &mut Site) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         longest(&runtime)
     });
-    let name = site.follower().name.clone();
-    site.renew(&name);
+    let name = datacenter.follower().name.clone();
+    datacenter.renew(&name);
     wait("the server to have all again", Duration::from_secs(60), || {
-        let has =
-            site.nodes().iter().find(|n| n.name == name).unwrap().get(&format!("/v1/kv/state/{}?stale", STATE - 1));
+        let has = datacenter
+            .nodes()
+            .iter()
+            .find(|n| n.name == name)
+            .unwrap()
+            .get(&format!("/v1/kv/state/{}?stale", STATE_KEYS - 1));
         if has.code == 200 { Ok(()) } else { Err(has.text()) }
     });
     let during = writers.join().unwrap();
@@ -141,10 +150,11 @@ pub fn stall(runtime: &Runtime, table: &mut Table, site: &mut Site) {
 }
 
 /// Row 12.
-pub fn change(runtime: &Runtime, table: &mut Table, sites: &[Site], rounds: usize) {
+pub fn change(runtime: &Runtime, table: &mut Table, datacenters: &[Datacenter], rounds: usize) {
     for _ in 0..rounds {
-        for site in sites {
-            let (leader, follower) = (site.leader().http, site.follower().http);
+        for datacenter in datacenters {
+            let leader = datacenter.leader().http;
+            let follower = datacenter.follower().http;
             let kv = |n: usize| ("/v1/kv/changes".to_owned(), n.to_string().into_bytes());
             let health = |n: usize| {
                 let body = serde_json::json!({
@@ -155,11 +165,17 @@ pub fn change(runtime: &Runtime, table: &mut Table, sites: &[Site], rounds: usiz
             };
             let by_key = runtime.block_on(changes(leader, follower, "/v1/kv/changes", kv));
             let by_health = runtime.block_on(changes(leader, follower, "/v1/health/service/changing", health));
-            for (what, (written, heard)) in [("KV", by_key), ("health", by_health)] {
+            for (what, (written, noticed)) in [("KV", by_key), ("health", by_health)] {
                 let row = format!("12 a change to a waiting reader at another server, {what}");
-                table.add(&format!("{row}, p50"), "ms", false, site.kind(), quantile(&heard, 0.5));
-                table.add(&format!("{row}, p99"), "ms", false, site.kind(), quantile(&heard, 0.99));
-                table.add(&format!("{row}: the write alone, p50"), "ms", false, site.kind(), quantile(&written, 0.5));
+                table.add(&format!("{row}, p50"), "ms", false, datacenter.kind(), quantile(&noticed, 0.5));
+                table.add(&format!("{row}, p99"), "ms", false, datacenter.kind(), quantile(&noticed, 0.99));
+                table.add(
+                    &format!("{row}: the write alone, p50"),
+                    "ms",
+                    false,
+                    datacenter.kind(),
+                    quantile(&written, 0.5),
+                );
             }
         }
     }
@@ -182,13 +198,14 @@ async fn changes(
     };
     write(0).await;
     let mut index = 0;
-    let (mut writes, mut times) = (Vec::new(), Vec::new());
+    let mut writes = Vec::new();
+    let mut times = Vec::new();
     for n in 1..=200 {
         while index == 0 {
             index = reader.call("GET", path, b"").await.expect("an answer").index;
         }
         let waiting = format!("{path}?index={index}&wait=60s");
-        let heard = async {
+        let noticed = async {
             let answer = reader.call("GET", &waiting, b"").await.expect("an answer");
             (answer.index, Instant::now())
         };
@@ -200,8 +217,8 @@ async fn changes(
             writes.push(at.elapsed().as_secs_f64() * 1e3);
             at
         };
-        let ((new, heard), at) = tokio::join!(heard, changed);
-        times.push(heard.duration_since(at).as_secs_f64() * 1e3);
+        let ((new, noticed), at) = tokio::join!(noticed, changed);
+        times.push(noticed.duration_since(at).as_secs_f64() * 1e3);
         index = new;
     }
     (writes, times)

@@ -32,7 +32,7 @@ pub fn certificate_command() -> String {
     format!("tls cert create{}", command.split_once('`').unwrap().0.replace('\n', " "))
 }
 
-/// Creates a CA and a certificate by the page's commands. Returns their folder.
+/// Creates a CA and a certificate by the page's commands. Returns their directory.
 fn certify(dir: &Dir, address: &str) -> PathBuf {
     let certs = dir.0.join("certs");
     fs::create_dir_all(&certs).unwrap();
@@ -62,7 +62,8 @@ fn stage(name: &str) -> Stage {
     let dir = Dir::new(name);
     let certs = certify(&dir, "127.0.0.1");
     let mut node = Node::new("one", "dc1", Part::Server, &dir.0);
-    let (tls, https) = (free_port(), free_port());
+    let tls = free_port();
+    let https = free_port();
     let mut config = config(&node, &certs, "127.0.0.1");
     config["client_addr"] = json!("127.0.0.1");
     config["ports"] = json!({
@@ -85,7 +86,8 @@ fn kdig_and_curl_over_tls_https_and_quic() {
     let [kdig, curl] = need("kdig", ["kdig", "curl"], brings);
     let s = stage("kdig");
     let (_, commands) = PAGE.split_once("```sh\n").unwrap();
-    let (mut asked, ca) = (0, s.ca.display().to_string());
+    let mut query_count = 0;
+    let ca = s.ca.display().to_string();
     for line in commands.split_once("\n```").unwrap().0.lines() {
         let line = line.split(" #").next().unwrap();
         let port = if line.contains("https") { s.https } else { s.tls };
@@ -96,11 +98,11 @@ fn kdig_and_curl_over_tls_https_and_quic() {
             .replace("web.service.consul/", &format!("web.service.consul:{}/v1/agent/self", s.node.http));
         let words: Vec<&str> = line.split_whitespace().collect();
         let (program, answer) = if words[0] == "kdig" { (&kdig, "127.0.0.1\n") } else { (&curl, "\"one\"") };
-        let said = output(program, &words[1..]);
-        assert!(said.contains(answer), "{line}\n{said}");
-        asked += 1;
+        let text = output(program, &words[1..]);
+        assert!(text.contains(answer), "{line}\n{text}");
+        query_count += 1;
     }
-    assert_eq!(asked, 4);
+    assert_eq!(query_count, 4);
     // A client that expects another name refuses the certificate.
     let port = s.tls.to_string();
     let wrong = ["@127.0.0.1", "-p", &port, &format!("+tls-ca={ca}"), "+tls-hostname=other.example.com", "+retry=0"];
@@ -142,8 +144,8 @@ fn unbound_finds_names_label_by_label() {
     let (running, port) = unbound(&program, &s.dir.0.join("unbound"), &part);
     for name in ["web.service.consul", "web.service.dc1.consul", "one.node.dc1.consul", "_web._tcp.service.consul"] {
         wait(name, SOON, || match addresses(&kdig, port, name) {
-            said if said == "127.0.0.1\n" => Ok(()),
-            said => Err(format!("{said}\n{}", running.log())),
+            text if text == "127.0.0.1\n" => Ok(()),
+            text => Err(format!("{text}\n{}", running.log())),
         });
     }
 }
@@ -156,10 +158,10 @@ fn recursors_are_taken() {
     let mut config: Value = serde_json::from_str(&file("/etc/causeway/recursors.json")).unwrap();
     config["data_dir"] = json!(dir.0.join("data"));
     fs::write(&path, config.to_string()).unwrap();
-    let said = output(Path::new(causeway()), [Path::new("validate"), &path]);
-    assert!(said.contains("Configuration is valid!"), "{said}");
+    let text = output(Path::new(causeway()), [Path::new("validate"), &path]);
+    assert!(text.contains("Configuration is valid!"), "{text}");
     config["recursors"] = json!(["https://dns.example.com/dns-query"]);
     fs::write(&path, config.to_string()).unwrap();
-    let said = output(Path::new(causeway()), [Path::new("validate"), &path]);
-    assert!(said.contains("\"recursors\"") && said.contains("#dns.example.com"), "{said}");
+    let text = output(Path::new(causeway()), [Path::new("validate"), &path]);
+    assert!(text.contains("\"recursors\"") && text.contains("#dns.example.com"), "{text}");
 }

@@ -16,11 +16,11 @@ use serde_json::{Value, json};
 use crate::tools::{Daemon, missing, need, run};
 
 /// For a start of MariaDB with a full state transfer, on a busy machine.
-const LONG: Duration = Duration::from_secs(240);
-const SITES: usize = 3;
+const START_TIMEOUT: Duration = Duration::from_secs(240);
+const DATACENTER_COUNT: usize = 3;
 
 /// The machine of one datacenter: a server that is the gateway as well, BIND, and a Galera node.
-struct Site {
+struct Datacenter {
     // First, so that it ends before its namespace is deleted.
     database: Option<Daemon>,
     _bind: Daemon,
@@ -30,7 +30,7 @@ struct Site {
 }
 
 struct World {
-    sites: Vec<Site>,
+    datacenters: Vec<Datacenter>,
     federation: Federation,
     _inet: Space,
     mariadbd: PathBuf,
@@ -56,7 +56,7 @@ fn resolving(dir: &Path, program: &Path) -> Command {
     command
 }
 
-fn bind(site: &Space, dir: &Path, dns: u16, named: &Path) -> Daemon {
+fn bind(machine: &Space, dir: &Path, dns: u16, named: &Path) -> Daemon {
     fs::write(dir.join("resolv.conf"), "nameserver 127.0.0.1\n").unwrap();
     let config = format!(
         r#"options {{
@@ -72,10 +72,10 @@ zone "consul" {{ type forward; forward only; forwarders {{ 127.0.0.1 port {dns};
     fs::write(dir.join("named.conf"), config).unwrap();
     let mut command = Command::new(named);
     command.args(["-g", "-n", "1", "-c"]).arg(dir.join("named.conf"));
-    site.within(|| Daemon::start(command, &dir.join("named.log")))
+    machine.within(|| Daemon::start(command, &dir.join("named.log")))
 }
 
-impl Site {
+impl Datacenter {
     fn socket(&self) -> PathBuf {
         self.dir.join("socket")
     }
@@ -99,8 +99,8 @@ impl Site {
         };
         command.args(["-e", statement]).stdin(Stdio::null());
         let Output { status, stdout, stderr } = self.walled.site.within(|| command.output()).unwrap();
-        let said = String::from_utf8_lossy(&stdout).trim().to_owned();
-        if status.success() { Ok(said) } else { Err(format!("{said} {}", String::from_utf8_lossy(&stderr).trim())) }
+        let output = String::from_utf8_lossy(&stdout).trim().to_owned();
+        if status.success() { Ok(output) } else { Err(format!("{output} {}", String::from_utf8_lossy(&stderr).trim())) }
     }
 }
 
@@ -110,33 +110,33 @@ impl World {
     }
 
     fn get(&self, number: usize, path: &str) -> Result<Value, String> {
-        self.sites[number - 1].walled.site.within(|| self.agent(number).get(path)).ok()?.json()
+        self.datacenters[number - 1].walled.site.within(|| self.agent(number).get(path)).ok()?.json()
     }
 
     fn sql(&self, number: usize, statement: &str) -> Result<String, String> {
-        self.sites[number - 1].sql(&self.client, None, statement)
+        self.datacenters[number - 1].sql(&self.client, None, statement)
     }
 
     /// Runs a statement as an application, which knows only the database's name.
     fn application(&self, number: usize, statement: &str) -> Result<String, String> {
-        self.sites[number - 1].sql(&self.client, Some("galeradb.service.consul"), statement)
+        self.datacenters[number - 1].sql(&self.client, Some("galeradb.service.consul"), statement)
     }
 
     /// Waits until this node is ready in a cluster of this size.
     fn await_size(&self, number: usize, size: usize) {
-        let wanted = format!("wsrep_cluster_size\t{size}\nwsrep_ready\tON");
-        wait(&format!("node {number} to be one of {size}"), LONG, || {
+        let expected = format!("wsrep_cluster_size\t{size}\nwsrep_ready\tON");
+        wait(&format!("node {number} to be one of {size}"), START_TIMEOUT, || {
             let status = "show status where variable_name in ('wsrep_cluster_size', 'wsrep_ready')";
             match self.sql(number, status)? {
-                said if said == wanted => Ok(()),
-                said => Err(said),
+                output if output == expected => Ok(()),
+                output => Err(output),
             }
         });
     }
 
     /// Waits until a datacenter's catalog has this status for its own database.
     fn await_health(&self, number: usize, status: &str) {
-        wait(&format!("the database of dc{number} to be {status}"), LONG, || {
+        wait(&format!("the database of dc{number} to be {status}"), START_TIMEOUT, || {
             let checks = self.get(number, "/v1/health/checks/galeradb")?;
             match checks[0]["Status"].as_str() {
                 Some(now) if now == status => Ok(()),
@@ -148,12 +148,12 @@ impl World {
     /// Creates the application's user at the first node, from which the others copy it.
     fn create_users(&self) {
         let mut root = Command::new(&self.client);
-        root.args(["--no-defaults", "-uroot", "-S"]).arg(self.sites[0].socket());
+        root.args(["--no-defaults", "-uroot", "-S"]).arg(self.datacenters[0].socket());
         let user = |host: &str| {
             format!("create or replace user app@{host} identified by 'secret'; grant all on *.* to app@{host};")
         };
         root.arg("-e").arg(user("'%'") + &user("localhost")).stdin(Stdio::null());
-        wait("the first node to take statements", LONG, || {
+        wait("the first node to take statements", START_TIMEOUT, || {
             let Output { status, stderr, .. } = root.output().unwrap();
             if status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&stderr).into_owned()) }
         });
@@ -161,14 +161,14 @@ impl World {
 
     fn restart(&mut self, number: usize, first: bool) {
         let program = self.mariadbd.clone();
-        self.sites[number - 1].start(&program, first);
+        self.datacenters[number - 1].start(&program, first);
     }
 }
 
 /// Starts three datacenters without their databases. Only the first accepts dials.
 fn prepare([mariadbd, client, install, named]: [PathBuf; 4]) -> World {
     let inet = Space::router("walled-inet");
-    let mut federation = Federation::prepare("galera", SITES, 1);
+    let mut federation = Federation::prepare("galera", DATACENTER_COUNT, 1);
     let exports =
         json!([{"to": "*", "services": ["galeradb"], "operations": ["connect"], "ports": [4444, 4567, 4568]}]);
     let dialled = format!("{}:443", Walled::outside(1));
@@ -177,37 +177,38 @@ fn prepare([mariadbd, client, install, named]: [PathBuf; 4]) -> World {
         _ => json!({"listen": "none", "peers": [dialled]}),
     });
     federation.configure(|_| json!({"bind_addr": Walled::INSIDE, "exports": exports}));
-    let mut sites = Vec::new();
-    for number in 1..=SITES {
+    let mut datacenters = Vec::new();
+    for number in 1..=DATACENTER_COUNT {
         let walled = Walled::new(number, &inet, number == 1);
         let dir = federation.dir.0.join(format!("site{number}"));
         fs::create_dir_all(&dir).unwrap();
         let dns = federation.node(&format!("dc{number}-server-1")).dns;
         let bind = bind(&walled.site, &dir, dns, &named);
-        sites.push(Site { database: None, _bind: bind, walled, dir, number });
+        datacenters.push(Datacenter { database: None, _bind: bind, walled, dir, number });
     }
     for node in &mut federation.nodes {
-        let site = &sites[usize::from(node.dc.as_bytes()[2] - b'1')];
-        site.walled.site.within(|| node.start());
+        let machine = &datacenters[usize::from(node.dc.as_bytes()[2] - b'1')];
+        machine.walled.site.within(|| node.start());
     }
     let mut install = Command::new(install);
-    let data = sites[0].dir.join("data");
+    let data = datacenters[0].dir.join("data");
     install.args(["--no-defaults", "--user=mysql", "--auth-root-authentication-method=normal", "--skip-test-db"]);
     // Small files, since every new node copies them.
     install.args(["--innodb-log-file-size=4M", "--innodb-undo-tablespaces=0"]);
     install.arg(format!("--datadir={}", data.display()));
-    run("mariadb-install-db", install, &federation.dir.0, LONG);
-    for site in &sites[1..] {
+    run("mariadb-install-db", install, &federation.dir.0, START_TIMEOUT);
+    for machine in &datacenters[1..] {
         // The contents come by state transfer.
-        let copied = Command::new("cp").arg("-a").arg(&data).arg(site.dir.join("data")).status().unwrap();
+        let copied = Command::new("cp").arg("-a").arg(&data).arg(machine.dir.join("data")).status().unwrap();
         assert!(copied.success());
     }
-    World { sites, federation, _inet: inet, mariadbd, client }
+    World { datacenters, federation, _inet: inet, mariadbd, client }
 }
 
-fn configure(site: &Site, provider: &Path) {
-    let (dir, provider) = (site.dir.display(), provider.display());
-    let members = (1..=SITES).map(name).collect::<Vec<_>>().join(",");
+fn configure(machine: &Datacenter, provider: &Path) {
+    let dir = machine.dir.display();
+    let provider = provider.display();
+    let members = (1..=DATACENTER_COUNT).map(name).collect::<Vec<_>>().join(",");
     let config = format!(
         "[mysqld]
 user=mysql
@@ -233,12 +234,12 @@ wsrep_node_name=n{number}
 wsrep_node_address={own}
 wsrep_sst_method=rsync
 ",
-        number = site.number,
-        own = name(site.number),
+        number = machine.number,
+        own = name(machine.number),
     );
-    fs::write(site.dir.join("my.cnf"), config).unwrap();
+    fs::write(machine.dir.join("my.cnf"), config).unwrap();
     // rsync transfers the state, and drops its privileges if it runs as root.
-    let owned = Command::new("chown").args(["-R", "mysql:"]).arg(&site.dir).status().unwrap();
+    let owned = Command::new("chown").args(["-R", "mysql:"]).arg(&machine.dir).status().unwrap();
     assert!(owned.success(), "there is no user mysql");
 }
 
@@ -251,40 +252,41 @@ fn galera_runs_over_three_datacenters() {
     let Some(provider) = provider() else { missing("Galera", &format!("no libgalera_smm.so; {brings}")) };
     require();
     let mut world = prepare([mariadbd, client, install, named]);
-    for number in 1..=SITES {
-        for other in 1..=SITES {
-            wait(&format!("dc{number} to see dc{other}"), LONG, || {
+    for number in 1..=DATACENTER_COUNT {
+        for other in 1..=DATACENTER_COUNT {
+            wait(&format!("dc{number} to see dc{other}"), START_TIMEOUT, || {
                 let nodes = world.get(number, &format!("/v1/catalog/nodes?dc=dc{other}"))?;
                 if nodes.as_array().map_or(0, Vec::len) == 1 { Ok(()) } else { Err(nodes.to_string()) }
             });
         }
-        let site = &world.sites[number - 1];
-        let enabled = site.walled.site.within(|| Command::new(causeway()).args(["reach", "enable"]).status()).unwrap();
+        let machine = &world.datacenters[number - 1];
+        let enabled =
+            machine.walled.site.within(|| Command::new(causeway()).args(["reach", "enable"]).status()).unwrap();
         assert!(enabled.success());
-        configure(site, &provider);
+        configure(machine, &provider);
         // Exit code 1 would be a warning, with which the service is still returned.
         let ready = format!(
             "{} --no-defaults -BN -uapp -psecret -S {} -e \"show status like 'wsrep_ready'\" | grep ON || exit 2",
             world.client.display(),
-            site.socket().display()
+            machine.socket().display()
         );
         let service = json!({"Name": "galeradb", "Port": 3306,
             "Check": {"Args": ["sh", "-c", ready], "Interval": "1s", "Timeout": "5s"}});
         let registered =
-            site.walled.site.within(|| world.agent(number).put("/v1/agent/service/register", &service.to_string()));
+            machine.walled.site.within(|| world.agent(number).put("/v1/agent/service/register", &service.to_string()));
         registered.ok().unwrap();
         // If the own database fails, the nearest other one answers.
         let resolver = json!({"Kind": "service-resolver", "Name": "galeradb", "Failover": {"*": {"Nearest": true}}});
-        let written = site.walled.site.within(|| world.agent(number).put("/v1/config", &resolver.to_string()));
+        let written = machine.walled.site.within(|| world.agent(number).put("/v1/config", &resolver.to_string()));
         written.ok().unwrap();
     }
 
     // All datacenters have the same private addresses, so a node that used another's real address would reach itself.
-    for number in 1..=SITES {
-        for other in (1..=SITES).filter(|other| *other != number) {
-            wait(&format!("dc{number} to reach the node of dc{other}"), LONG, || {
-                let asked = || world.agent(number).dig(&format!("{}.", name(other)), RecordType::A);
-                match world.sites[number - 1].walled.site.within(asked)?.answers.as_slice() {
+    for number in 1..=DATACENTER_COUNT {
+        for other in (1..=DATACENTER_COUNT).filter(|other| *other != number) {
+            wait(&format!("dc{number} to reach the node of dc{other}"), START_TIMEOUT, || {
+                let query = || world.agent(number).dig(&format!("{}.", name(other)), RecordType::A);
+                match world.datacenters[number - 1].walled.site.within(query)?.answers.as_slice() {
                     [RData::A(a)] if a.0.is_loopback() => Ok(()),
                     found => Err(format!("{found:?}")),
                 }
@@ -293,7 +295,7 @@ fn galera_runs_over_three_datacenters() {
     }
 
     // The nodes start one after the other; each new one gets a full state transfer through the gateways.
-    for number in 1..=SITES {
+    for number in 1..=DATACENTER_COUNT {
         world.restart(number, number == 1);
         if number == 1 {
             world.create_users();
@@ -306,21 +308,21 @@ fn galera_runs_over_three_datacenters() {
     world.application(3, created).unwrap();
     let insert = |text: &str| format!("insert into shop.orders (text) values ('{text}')");
     let orders = "select group_concat(text order by id) from shop.orders";
-    let await_orders = |world: &World, number: usize, wanted: &str| {
-        wait(&format!("dc{number} to have {wanted}"), LONG, || match world.sql(number, orders)? {
-            said if said == wanted => Ok(()),
-            said => Err(said),
+    let await_orders = |world: &World, number: usize, expected: &str| {
+        wait(&format!("dc{number} to have {expected}"), START_TIMEOUT, || match world.sql(number, orders)? {
+            output if output == expected => Ok(()),
+            output => Err(output),
         });
     };
     world.application(2, &insert("first")).unwrap();
-    for number in 1..=SITES {
+    for number in 1..=DATACENTER_COUNT {
         await_orders(&world, number, "first");
     }
 
     // The own node is killed: the application reaches another datacenter's by the same name, and the node catches up later.
-    world.sites[2].database = None;
+    world.datacenters[2].database = None;
     world.await_health(3, "critical");
-    wait("the application of dc3 to write elsewhere", LONG, || world.application(3, &insert("second")));
+    wait("the application of dc3 to write elsewhere", START_TIMEOUT, || world.application(3, &insert("second")));
     await_orders(&world, 1, "first,second");
     world.restart(3, false);
     world.await_size(3, 3);
@@ -328,12 +330,12 @@ fn galera_runs_over_three_datacenters() {
     world.await_health(3, "passing");
 
     // A datacenter is cut off: the others continue, its own node refuses writes, and afterwards it catches up.
-    world.sites[1].walled.cut(true);
+    world.datacenters[1].walled.cut(true);
     world.await_size(1, 2);
     world.await_health(2, "critical");
     world.application(1, &insert("third")).unwrap();
     assert!(world.sql(2, &insert("lost")).is_err(), "a node without a majority took a write");
-    world.sites[1].walled.cut(false);
+    world.datacenters[1].walled.cut(false);
     world.await_size(2, 3);
     await_orders(&world, 2, "first,second,third");
     world.await_health(2, "passing");

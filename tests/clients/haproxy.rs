@@ -43,7 +43,8 @@ fn servers(socket: &Path) -> Result<BTreeMap<String, String>, String> {
     let mut lines = text.lines();
     let names: Vec<&str> = lines.next().ok_or("nothing")?.trim_start_matches("# ").split(',').collect();
     let column = |name: &str| names.iter().position(|n| *n == name).ok_or(format!("no {name} in {names:?}"));
-    let (status, address) = (column("status")?, column("addr")?);
+    let status = column("status")?;
+    let address = column("addr")?;
     let rows = lines.map(|line| line.split(',').collect::<Vec<_>>()).filter(|row| row.len() > status.max(address));
     Ok(rows
         .map(|row| (row[address].to_owned(), row[status].to_owned()))
@@ -52,11 +53,11 @@ fn servers(socket: &Path) -> Result<BTreeMap<String, String>, String> {
 }
 
 /// Waits until exactly these servers are up.
-fn become_up(socket: &Path, what: &str, wanted: &[String]) {
+fn become_up(socket: &Path, what: &str, expected: &[String]) {
     wait(what, SOON, || {
         let all = servers(socket)?;
         let up: Vec<&String> = all.iter().filter(|(_, s)| s.starts_with("UP")).map(|(address, _)| address).collect();
-        if up.len() == wanted.len() && wanted.iter().all(|w| up.contains(&w)) {
+        if up.len() == expected.len() && expected.iter().all(|w| up.contains(&w)) {
             Ok(())
         } else {
             Err(format!("{all:?}"))

@@ -8,7 +8,7 @@ use causeway_testkit::subject::Subject;
 
 use crate::tools;
 
-const PATIENCE: Duration = Duration::from_secs(240);
+const SCRIPT_TIMEOUT: Duration = Duration::from_secs(240);
 
 fn script(name: &str) -> String {
     format!("{}/tests/clients/scripts/{name}", env!("CARGO_MANIFEST_DIR"))
@@ -19,8 +19,8 @@ fn drive(client: &str, interpreter: &Path, script_name: &str, env: &[(&str, &Pat
     let mut command = Command::new(interpreter);
     command.arg(script(script_name)).arg(subject.node("agent").http.to_string());
     command.envs(env.iter().copied());
-    let said = tools::run(client, command, &subject.federation.dir.0, PATIENCE);
-    assert_eq!(said.lines().filter(|line| line.starts_with("ok ")).count(), parts, "{said}");
+    let output = tools::run(client, command, &subject.federation.dir.0, SCRIPT_TIMEOUT);
+    assert_eq!(output.lines().filter(|line| line.starts_with("ok ")).count(), parts, "{output}");
 }
 
 /// Consul's current Go library, on which its own tools and most others are built.
@@ -32,15 +32,15 @@ fn consuls_go_library() {
     let agent = subject.node("agent");
     let mut command = Command::new(program);
     command.args([agent.http, agent.dns].map(|port| format!("127.0.0.1:{port}")));
-    let said = tools::run("go-consul", command, &subject.federation.dir.0, PATIENCE);
-    assert_eq!(said.lines().filter(|line| line.starts_with("ok ")).count(), 12, "{said}");
+    let output = tools::run("go-consul", command, &subject.federation.dir.0, SCRIPT_TIMEOUT);
+    assert_eq!(output.lines().filter(|line| line.starts_with("ok ")).count(), 12, "{output}");
 }
 
 /// Version of a Python package, if installed.
 fn python_package(python: &Path, package: &str) -> Option<String> {
-    let ask = format!("import consul, importlib.metadata as m; print('version', m.version('{package}'))");
-    let said = tools::output(python, ["-c", &ask]);
-    said.lines().find_map(|line| line.strip_prefix("version ").map(str::to_owned))
+    let version_script = format!("import consul, importlib.metadata as m; print('version', m.version('{package}'))");
+    let output = tools::output(python, ["-c", &version_script]);
+    output.lines().find_map(|line| line.strip_prefix("version ").map(str::to_owned))
 }
 
 #[test]

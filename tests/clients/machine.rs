@@ -12,7 +12,7 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use crate::tools::missing;
 
-/// Its init process; all others end with it. `$1`: folder for its writes.
+/// Its init process; all others end with it. `$1`: directory for its writes.
 const INIT: &str = r#"
 set -e
 read -r pid rest </proc/self/stat
@@ -74,9 +74,9 @@ impl Machine {
     /// Runs a script that must succeed. Returns its output.
     pub fn run(&self, script: &str) -> String {
         let done = self.command("sh").args(["-ec", script]).stdin(Stdio::null()).output().unwrap();
-        let said = String::from_utf8_lossy(&done.stdout).into_owned();
-        assert!(done.status.success(), "{script}\n{said}{}", String::from_utf8_lossy(&done.stderr));
-        said
+        let output = String::from_utf8_lossy(&done.stdout).into_owned();
+        assert!(done.status.success(), "{script}\n{output}{}", String::from_utf8_lossy(&done.stderr));
+        output
     }
 
     /// Writes a file.

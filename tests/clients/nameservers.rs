@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use crate::tools::{Daemon, need};
 
 /// More instances than fit a UDP response.
-const MANY: usize = 80;
+const LARGE_SERVICE_INSTANCES: usize = 80;
 
 /// Output of `dig`: status, flags, and the answers as `TYPE DATA`, sorted.
 #[derive(Debug, PartialEq, Eq)]
@@ -67,52 +67,52 @@ fn services(subject: &Subject) {
         &json!({"Name": "web", "ID": "web-2", "Address": "10.6.0.2", "Port": 8002,
                             "Check": {"CheckID": "web-2", "TTL": "600s", "Status": "passing"}}),
     );
-    for i in 1..=MANY {
+    for i in 1..=LARGE_SERVICE_INSTANCES {
         let address = format!("10.6.1.{i}");
         register(agent, &json!({"Name": "many", "ID": format!("many-{i}"), "Address": address, "Port": 9000}));
     }
     wait("all in the catalog", SOON, || {
         let found = agent.get("/v1/catalog/service/many?consistent").json()?;
         let n = found.as_array().map_or(0, Vec::len);
-        if n == MANY { Ok(()) } else { Err(format!("{n} of {MANY}")) }
+        if n == LARGE_SERVICE_INSTANCES { Ok(()) } else { Err(format!("{n} of {LARGE_SERVICE_INSTANCES}")) }
     });
 }
 
 /// Checks the zone through a forwarding name server.
 fn the_zone(program: &Path, port: u16, subject: &Subject) {
     let agent = subject.node("agent");
-    let ask = |args: &[&str]| dig(program, port, args);
+    let query = |args: &[&str]| dig(program, port, args);
     wait("the name server", SOON, || {
-        let said = ask(&["web.service.consul", "A"]);
-        if said.answers == ["A 10.6.0.1", "A 10.6.0.2"] { Ok(()) } else { Err(format!("{said:?}")) }
+        let reply = query(&["web.service.consul", "A"]);
+        if reply.answers == ["A 10.6.0.1", "A 10.6.0.2"] { Ok(()) } else { Err(format!("{reply:?}")) }
     });
-    let said = ask(&["blue.web.service.consul", "SRV"]);
-    assert_eq!(said.answers, ["SRV 1 1 8001 0a060001.addr.dc1.consul."], "{said:?}");
-    assert!(said.has("ra"), "{said:?}");
+    let reply = query(&["blue.web.service.consul", "SRV"]);
+    assert_eq!(reply.answers, ["SRV 1 1 8001 0a060001.addr.dc1.consul."], "{reply:?}");
+    assert!(reply.has("ra"), "{reply:?}");
     // The target of an SRV record resolves.
-    assert_eq!(ask(&["0a060001.addr.dc1.consul", "A"]).answers, ["A 10.6.0.1"]);
-    assert_eq!(ask(&["_web._blue.service.consul", "SRV"]).answers.len(), 1);
-    assert_eq!(ask(&[&format!("{}.node.consul", agent.name), "A"]).answers, ["A 127.0.0.1"]);
-    let said = ask(&["nobody.service.consul", "A"]);
-    assert_eq!((said.status.as_str(), said.answers.len()), ("NXDOMAIN", 0), "{said:?}");
-    let said = ask(&["web.service.consul", "AAAA"]);
-    assert_eq!((said.status.as_str(), said.answers.len()), ("NOERROR", 0), "{said:?}");
+    assert_eq!(query(&["0a060001.addr.dc1.consul", "A"]).answers, ["A 10.6.0.1"]);
+    assert_eq!(query(&["_web._blue.service.consul", "SRV"]).answers.len(), 1);
+    assert_eq!(query(&[&format!("{}.node.consul", agent.name), "A"]).answers, ["A 127.0.0.1"]);
+    let reply = query(&["nobody.service.consul", "A"]);
+    assert_eq!((reply.status.as_str(), reply.answers.len()), ("NXDOMAIN", 0), "{reply:?}");
+    let reply = query(&["web.service.consul", "AAAA"]);
+    assert_eq!((reply.status.as_str(), reply.answers.len()), ("NOERROR", 0), "{reply:?}");
 
     // Responses that do not fit: truncated over UDP, complete over TCP, with and without EDNS.
     for edns in ["+noedns", "+bufsize=1232"] {
-        let cut = ask(&["many.service.consul", "A", "+ignore", edns]);
-        assert!(cut.answers.len() < MANY, "{edns}: {} answers over UDP", cut.answers.len());
-        let whole = ask(&["many.service.consul", "A", "+tcp", edns]);
-        assert_eq!((whole.status.as_str(), whole.answers.len()), ("NOERROR", MANY), "{edns}");
-        let whole = ask(&["many.service.consul", "SRV", "+tcp", edns]);
-        assert_eq!((whole.status.as_str(), whole.answers.len()), ("NOERROR", MANY), "{edns}");
+        let cut = query(&["many.service.consul", "A", "+ignore", edns]);
+        assert!(cut.answers.len() < LARGE_SERVICE_INSTANCES, "{edns}: {} answers over UDP", cut.answers.len());
+        let whole = query(&["many.service.consul", "A", "+tcp", edns]);
+        assert_eq!((whole.status.as_str(), whole.answers.len()), ("NOERROR", LARGE_SERVICE_INSTANCES), "{edns}");
+        let whole = query(&["many.service.consul", "SRV", "+tcp", edns]);
+        assert_eq!((whole.status.as_str(), whole.answers.len()), ("NOERROR", LARGE_SERVICE_INSTANCES), "{edns}");
     }
 
     // A TTL of 0 is not cached: changes are visible at once.
     assert_eq!(agent.put("/v1/agent/check/fail/web-2", "").code, 200);
     wait("the failed one is out", SOON, || {
-        let said = ask(&["web.service.consul", "A"]);
-        if said.answers == ["A 10.6.0.1"] { Ok(()) } else { Err(format!("{said:?}")) }
+        let reply = query(&["web.service.consul", "A"]);
+        if reply.answers == ["A 10.6.0.1"] { Ok(()) } else { Err(format!("{reply:?}")) }
     });
 }
 
@@ -122,22 +122,22 @@ fn recursion(program: &Path, subject: &Subject, recursor: u16, large: bool) {
     assert!(!dig(program, agent.dns, &["host.example.test", "A"]).has("ra"), "nobody to ask yet");
     reconfigure(agent, "recursors", json!([format!("127.0.0.1:{recursor}")]));
     wait("recursion", SOON, || {
-        let said = dig(program, agent.dns, &["host.example.test", "A"]);
-        if said.answers == ["A 192.0.2.7"] && said.has("ra") { Ok(()) } else { Err(format!("{said:?}")) }
+        let reply = dig(program, agent.dns, &["host.example.test", "A"]);
+        if reply.answers == ["A 192.0.2.7"] && reply.has("ra") { Ok(()) } else { Err(format!("{reply:?}")) }
     });
-    let said = dig(program, agent.dns, &["nobody.example.test", "A"]);
-    assert_eq!(said.status, "NXDOMAIN", "{said:?}");
+    let reply = dig(program, agent.dns, &["nobody.example.test", "A"]);
+    assert_eq!(reply.status, "NXDOMAIN", "{reply:?}");
     if large {
         // Truncated over UDP; the agent retries over TCP.
-        let said = dig(program, agent.dns, &["large.example.test", "TXT", "+tcp"]);
-        assert_eq!((said.status.as_str(), said.answers.len()), ("NOERROR", 20), "{said:?}");
+        let reply = dig(program, agent.dns, &["large.example.test", "TXT", "+tcp"]);
+        assert_eq!((reply.status.as_str(), reply.answers.len()), ("NOERROR", 20), "{reply:?}");
     }
     // A service whose address is a name is returned as a CNAME with the recursor's answer.
     register(agent, &json!({"Name": "outside", "Address": "host.example.test", "Port": 80}));
     wait("the chain", SOON, || {
-        let said = dig(program, agent.dns, &["outside.service.consul", "A"]);
+        let reply = dig(program, agent.dns, &["outside.service.consul", "A"]);
         let chain = ["A 192.0.2.7", "CNAME host.example.test."];
-        if said.answers == chain { Ok(()) } else { Err(format!("{said:?}")) }
+        if reply.answers == chain { Ok(()) } else { Err(format!("{reply:?}")) }
     });
 }
 
@@ -148,7 +148,8 @@ fn dnsmasq_before_and_behind() {
     let [dnsmasq, program] = need("dnsmasq", ["dnsmasq", "dig"], brings);
     let subject = Subject::start("dnsmasq");
     services(&subject);
-    let (port, agent) = (free_port(), subject.node("agent").dns);
+    let port = free_port();
+    let agent = subject.node("agent").dns;
     let mut command = Command::new(dnsmasq);
     command.args(["--keep-in-foreground", "--log-facility=-", "--no-resolv", "--no-hosts", "--conf-file=/dev/null"]);
     command.args(["--bind-interfaces", "--listen-address=127.0.0.1", "--pid-file", "--user=", "--group="]);
@@ -168,7 +169,8 @@ fn bind_before_and_behind() {
     services(&subject);
     let dir = subject.federation.dir.0.join("bind");
     fs::create_dir_all(&dir).unwrap();
-    let (port, agent) = (free_port(), subject.node("agent").dns);
+    let port = free_port();
+    let agent = subject.node("agent").dns;
     let zone = format!("zone \"consul\" {{ type forward; forward only; forwarders {{ 127.0.0.1 port {agent}; }}; }};");
     let config = format!(
         r#"
@@ -198,8 +200,8 @@ zone "example.test" {{ type primary; file "{dir}/zone"; }};
     the_zone(&program, port, &subject);
     // BIND refuses an SOA record from above the forwarded zone.
     for (name, status) in [("web.service.dc1.consul", "NOERROR"), ("nobody.service.dc1.consul", "NXDOMAIN")] {
-        let said = dig(&program, port, &[name, "AAAA"]);
-        assert_eq!((said.status.as_str(), said.answers.len()), (status, 0), "{name}: {said:?}");
+        let reply = dig(&program, port, &[name, "AAAA"]);
+        assert_eq!((reply.status.as_str(), reply.answers.len()), (status, 0), "{name}: {reply:?}");
     }
     recursion(&program, &subject, port, true);
 }

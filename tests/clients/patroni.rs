@@ -31,7 +31,8 @@ impl<'a> Machine<'a> {
         programs: &'a [PathBuf; 3],
         user: Option<(u32, u32)>,
     ) -> Self {
-        let (rest, postgres) = (free_port(), free_port());
+        let rest = free_port();
+        let postgres = free_port();
         let config = format!(
             "
 scope: pgtest
@@ -98,10 +99,10 @@ postgresql:
         output(&self.programs[2], args).trim().to_owned()
     }
 
-    fn become_so(&self, what: &str, within: Duration, statement: &str, wanted: &str) {
+    fn become_so(&self, what: &str, within: Duration, statement: &str, expected: &str) {
         wait(what, within, || {
-            let said = self.sql(statement);
-            if said == wanted { Ok(()) } else { Err(said) }
+            let output = self.sql(statement);
+            if output == expected { Ok(()) } else { Err(output) }
         });
     }
 }
@@ -131,10 +132,10 @@ fn leads(agent: &Node, what: &str, within: Duration, machine: &Machine<'_>) {
 }
 
 /// Waits until DNS returns this machine alone for a role.
-fn role(agent: &Node, role: &str, wanted: &Machine<'_>) {
-    wait(&format!("DNS: {} is {role}", wanted.name), SOON, || {
+fn role(agent: &Node, role: &str, expected: &Machine<'_>) {
+    wait(&format!("DNS: {} is {role}", expected.name), SOON, || {
         let ports = agent.dig(&format!("{role}.pgtest.service.consul."), RecordType::SRV)?.ports();
-        if ports == [wanted.postgres] { Ok(()) } else { Err(format!("{ports:?}")) }
+        if ports == [expected.postgres] { Ok(()) } else { Err(format!("{ports:?}")) }
     });
 }
 
@@ -144,7 +145,8 @@ pub fn user(dir: &Path) -> Option<Option<(u32, u32)>> {
         return Some(None);
     }
     let id = |what: &str| output(Path::new("id"), [what, "postgres"]).trim().parse::<u32>().ok();
-    let (user, group) = (id("-u")?, id("-g")?);
+    let user = id("-u")?;
+    let group = id("-g")?;
     std::os::unix::fs::chown(dir, Some(user), Some(group)).ok()?;
     Some(Some((user, group)))
 }

@@ -79,7 +79,7 @@ const RESOLVERS: [Resolver; 7] = [
 ];
 
 /// More instances than fit a UDP response.
-const MANY: usize = 100;
+const LARGE_SERVICE_INSTANCES: usize = 100;
 
 /// Arguments of `dig`, expected status and answers.
 const QUERIES: &[(&str, &str, &[&str])] = &[
@@ -116,7 +116,7 @@ fn agent(machine: &Machine, dir: &Path) -> Daemon {
     let create = certificate_command().replace("-client", "-server");
     machine.run(&format!("cd /etc/causeway; {causeway} tls ca create; {causeway} {create}"));
     let mut services = r#"{"name": "web", "address": "10.6.0.1", "port": 80}"#.to_owned();
-    for n in 1..=MANY {
+    for n in 1..=LARGE_SERVICE_INSTANCES {
         let _ = write!(services, r#", {{"name": "many", "id": "many-{n}", "address": "10.7.0.{n}"}}"#);
     }
     machine.write(
@@ -159,10 +159,10 @@ fn resolvers_forward_as_the_page_says() {
     machine.within(|| recursor::start("192.0.2.53:5300"));
     let agent = agent(&machine, &dir.0);
     let dig = |words: &str| DigOutput::of(machine.command("dig").args(["+tries=1", "+time=5"]).args(words.split(' ')));
-    let hears = |asked: &str, status: &str, answers: &[&str], log: &Daemon| {
-        wait(asked, SOON, || match dig(asked) {
-            said if said.status == status && said.answers == answers => Ok(()),
-            said => Err(format!("{said:?}\n{}", log.log())),
+    let hears = |query: &str, status: &str, answers: &[&str], log: &Daemon| {
+        wait(query, SOON, || match dig(query) {
+            reply if reply.status == status && reply.answers == answers => Ok(()),
+            reply => Err(format!("{reply:?}\n{}", log.log())),
         });
     };
     hears("@127.0.0.1 -p 8600 web.service.consul A", "NOERROR", &["A 10.6.0.1"], &agent);
@@ -187,15 +187,15 @@ fn resolvers_forward_as_the_page_says() {
         let mut command = machine.command("sh");
         command.args(["-ec", resolver.start]).arg(program);
         let running = Daemon::start(command, &dir.0.join(resolver.section));
-        for (asked, status, answers) in QUERIES {
-            hears(asked, status, answers, &running);
+        for (query, status, answers) in QUERIES {
+            hears(query, status, answers, &running);
         }
         if resolver.others {
             hears("a.example.com A", "NOERROR", &["A 192.0.2.1"], &running);
         }
         // Truncated over UDP, retried over TCP.
         wait("all instances", SOON, || match dig("many.service.consul A").answers.len() {
-            MANY => Ok(()),
+            LARGE_SERVICE_INSTANCES => Ok(()),
             some => Err(format!("{some}\n{}", running.log())),
         });
         let found = machine.run("getent ahostsv4 web.service.consul");
@@ -250,8 +250,8 @@ impl Container {
     fn hears(&self, words: &str, status: &str, answers: &[&str]) {
         wait(words, SOON, || {
             match DigOutput::of(self.command("dig").args(["+tries=1", "+time=5"]).args(words.split(' '))) {
-                said if said.status == status && said.answers == answers => Ok(()),
-                said => Err(format!("{said:?}\n{}", self.agent.log())),
+                reply if reply.status == status && reply.answers == answers => Ok(()),
+                reply => Err(format!("{reply:?}\n{}", self.agent.log())),
             }
         });
     }

@@ -24,10 +24,10 @@ fn ids(port: u16, job: &str) -> Result<Vec<String>, String> {
     Ok(ids)
 }
 
-fn become_so(port: u16, job: &str, wanted: &[&str]) {
-    wait(&format!("targets of {job}: {wanted:?}"), SOON, || {
+fn become_so(port: u16, job: &str, expected: &[&str]) {
+    wait(&format!("targets of {job}: {expected:?}"), SOON, || {
         let found = ids(port, job)?;
-        if found == wanted { Ok(()) } else { Err(format!("{found:?}")) }
+        if found == expected { Ok(()) } else { Err(format!("{found:?}")) }
     });
 }
 
@@ -80,7 +80,7 @@ scrape_configs:
     become_so(port, "tagged", &["shop-1"]);
     become_so(port, "everything", &["agent", "consul", "shop-1"]);
     let target = targets(port, "tagged").unwrap().remove(0);
-    for (label, wanted) in [
+    for (label, expected) in [
         ("__address__", format!("127.0.0.1:{port}")),
         ("__meta_consul_service", "shop".into()),
         ("__meta_consul_service_id", "shop-1".into()),
@@ -95,7 +95,7 @@ scrape_configs:
         ("__meta_consul_metadata_env", "prod".into()),
         ("__meta_consul_tagged_address_lan", "127.0.0.1".into()),
     ] {
-        assert_eq!(target["discoveredLabels"][label], json!(wanted), "{label} of {target}");
+        assert_eq!(target["discoveredLabels"][label], json!(expected), "{label} of {target}");
     }
     assert_eq!(target["labels"]["team"], "tills");
     wait("the target is scraped", SOON, || {

@@ -87,7 +87,7 @@ fn psql_connects_to_another_datacenter() {
     let sql = |statement: &str| output(&psql, [&target, "-XAtqc", statement]).trim().to_owned();
     wait("an answer", SOON, || match sql("select 6 * 7").as_str() {
         "42" => Ok(()),
-        said => Err(said.to_owned()),
+        text => Err(text.to_owned()),
     });
     let seen = sql("select inet_client_addr()");
     assert!(seen.starts_with("127.") && !seen.starts_with("127.0."), "a caller of its own: {seen}");
@@ -107,12 +107,12 @@ fn psql_connects_to_another_datacenter() {
         .spawn()
         .unwrap();
     let mut input = session.stdin.take().unwrap();
-    let mut say = |statement: &str| std::io::Write::write_all(&mut input, statement.as_bytes()).unwrap();
-    say("create table t (n int); begin; insert into t values (1);\n");
+    let mut send = |statement: &str| std::io::Write::write_all(&mut input, statement.as_bytes()).unwrap();
+    send("create table t (n int); begin; insert into t values (1);\n");
     wait("the transaction to be open", SOON, || {
         match sql("select count(*) from pg_stat_activity where state = 'idle in transaction'").as_str() {
             "1" => Ok(()),
-            said => Err(said.to_owned()),
+            text => Err(text.to_owned()),
         }
     });
     for gateway in ["dc1-gateway", "dc2-gateway"] {
@@ -120,7 +120,7 @@ fn psql_connects_to_another_datacenter() {
         gateway.kill();
         gateway.start();
     }
-    say("insert into t values (2); commit; select sum(n) from t;\n\\q\n");
-    let said = session.wait_with_output().unwrap();
-    assert_eq!(String::from_utf8_lossy(&said.stdout).trim(), "3", "{}", String::from_utf8_lossy(&said.stderr));
+    send("insert into t values (2); commit; select sum(n) from t;\n\\q\n");
+    let text = session.wait_with_output().unwrap();
+    assert_eq!(String::from_utf8_lossy(&text.stdout).trim(), "3", "{}", String::from_utf8_lossy(&text.stderr));
 }

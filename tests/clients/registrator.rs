@@ -37,8 +37,8 @@ fn pass(agent: &Node, container: &Container) {
 /// One round of a registrator: registers running containers, and deregisters its others.
 fn turn(agent: &Node, running: &[Container]) {
     let known = agent.get("/v1/agent/services").json().unwrap();
-    let wanted: BTreeSet<String> = running.iter().map(service_id).collect();
-    for id in known.as_object().unwrap().keys().filter(|id| id.starts_with("box:") && !wanted.contains(*id)) {
+    let expected: BTreeSet<String> = running.iter().map(service_id).collect();
+    for id in known.as_object().unwrap().keys().filter(|id| id.starts_with("box:") && !expected.contains(*id)) {
         assert_eq!(agent.put(&format!("/v1/agent/service/deregister/{id}"), "").code, 200);
     }
     for container in running {
@@ -59,17 +59,18 @@ fn healthy(agent: &Node) -> Result<Vec<(u64, Value)>, String> {
     Ok(found)
 }
 
-fn become_so(agent: &Node, what: &str, wanted: &[(u64, Value)]) {
+fn become_so(agent: &Node, what: &str, expected: &[(u64, Value)]) {
     wait(what, SOON, || {
         let found = healthy(agent)?;
-        if found == wanted { Ok(()) } else { Err(format!("{found:?}")) }
+        if found == expected { Ok(()) } else { Err(format!("{found:?}")) }
     });
 }
 
 #[test]
 fn containers_come_and_go() {
     let subject = Subject::start("registrator");
-    let (agent, server) = (subject.node("agent"), subject.node("server"));
+    let agent = subject.node("agent");
+    let server = subject.node("server");
     turn(agent, &[Container { id: "a", port: 32_001, tags: &["v1"] }, Container { id: "b", port: 32_002, tags: &[] }]);
     become_so(server, "both are found", &[(32_001, json!(["v1"])), (32_002, json!([]))]);
 

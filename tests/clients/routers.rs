@@ -23,7 +23,8 @@ fn fabio_routes_by_tags() {
     let [fabio] = need("fabio", ["fabio"], "go install github.com/fabiolb/fabio");
     let subject = Subject::start("fabio");
     let agent = subject.node("agent");
-    let (proxy, ui) = (free_port(), free_port());
+    let proxy = free_port();
+    let ui = free_port();
     let mut command = Command::new(fabio);
     // fabio requires this flag to run as root.
     command.arg("-insecure");
@@ -83,10 +84,10 @@ fn fabio_reads_routes_from_checks_and_tags() {
     let subject = Subject::start("fabio-reads");
     let agent = subject.node("agent");
     let mut index = 0;
-    let mut becomes = |wanted: &[&str]| {
-        wait(&format!("the routes {wanted:?}"), SOON, || {
+    let mut becomes = |expected: &[&str]| {
+        wait(&format!("the routes {expected:?}"), SOON, || {
             let found = routes(agent, &mut index)?;
-            if found == wanted { Ok(()) } else { Err(format!("{found:?}")) }
+            if found == expected { Ok(()) } else { Err(format!("{found:?}")) }
         });
     };
     register(agent, "api", 81, &["urlprefix-/shop strip=/shop", "urlprefix-shop.example/", "v1"]);

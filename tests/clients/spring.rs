@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use crate::tools::{self, Daemon, need};
 
 /// Timeout of the application's start.
-const START: Duration = Duration::from_secs(600);
+const START_TIMEOUT: Duration = Duration::from_secs(600);
 
 #[test]
 #[ignore = "needs clients"]
@@ -36,15 +36,15 @@ fn an_application_registers_itself_and_follows_its_settings() {
         format!("--server.port={port}"),
     ]);
     let _running = Daemon::start(command, &subject.federation.dir.0.join("spring.log"));
-    wait("the application among the healthy ones", START, || {
+    wait("the application among the healthy ones", START_TIMEOUT, || {
         let found = agent.get("/v1/health/service/shop?passing").json()?;
         let ports: Vec<&Value> = found.as_array().into_iter().flatten().map(|row| &row["Service"]["Port"]).collect();
         if ports == [&json!(port)] { Ok(()) } else { Err(found.to_string()) }
     });
-    let becomes = |path: &str, wanted: &str| {
-        wait(&format!("{path} to say {wanted}"), SOON, || {
-            let said = http::request(port, "GET", path, b"").ok()?.text();
-            if said == wanted { Ok(()) } else { Err(said) }
+    let becomes = |path: &str, expected: &str| {
+        wait(&format!("{path} to say {expected}"), SOON, || {
+            let output = http::request(port, "GET", path, b"").ok()?.text();
+            if output == expected { Ok(()) } else { Err(output) }
         });
     };
     becomes("/color", "none");

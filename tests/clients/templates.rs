@@ -20,10 +20,10 @@ fn register(agent: &Node, id: &str, port: u16, tags: &[&str]) {
     assert_eq!(agent.put("/v1/agent/service/register", &body.to_string()).code, 200);
 }
 
-fn becomes(file: &Path, wanted: &str) {
-    wait(&format!("{} to say {wanted:?}", file.display()), SOON, || {
+fn becomes(file: &Path, expected: &str) {
+    wait(&format!("{} to say {expected:?}", file.display()), SOON, || {
         let text = fs::read_to_string(file).map_err(|e| e.to_string())?;
-        if text.trim() == wanted { Ok(()) } else { Err(text) }
+        if text.trim() == expected { Ok(()) } else { Err(text) }
     });
 }
 
@@ -36,7 +36,8 @@ fn a_template_follows_services_and_keys() {
     let subject = Subject::start("consul-template");
     let agent = subject.node("agent");
     let dir = &subject.federation.dir.0;
-    let (source, made) = (dir.join("shop.ctmpl"), dir.join("shop.conf"));
+    let source = dir.join("shop.ctmpl");
+    let made = dir.join("shop.conf");
     fs::write(&source, TEMPLATE).unwrap();
     register(agent, "a", 81, &["live"]);
     let mut command = Command::new(program);
@@ -60,18 +61,18 @@ fn a_program_is_started_anew_with_changed_keys() {
     let subject = Subject::start("envconsul");
     let agent = subject.node("agent");
     let dir = &subject.federation.dir.0;
-    let said = dir.join("said");
+    let output_file = dir.join("said");
     assert_eq!(agent.put("/v1/kv/shop/color", "red").code, 200);
     let mut command = Command::new(program);
     command.arg(format!("-consul-addr=127.0.0.1:{}", agent.http)).args(["-prefix=shop", "-upcase", "-no-prefix"]);
     // envconsul passes its arguments to a shell as one string.
     let script = dir.join("shop.sh");
-    fs::write(&script, format!("echo $COLOR > {}; exec sleep 600", said.display())).unwrap();
+    fs::write(&script, format!("echo $COLOR > {}; exec sleep 600", output_file.display())).unwrap();
     command.arg("/bin/sh").arg(script);
     let _running = Daemon::start(command, &dir.join("envconsul.log"));
-    becomes(&said, "red");
+    becomes(&output_file, "red");
     assert_eq!(agent.put("/v1/kv/shop/color", "blue").code, 200);
-    becomes(&said, "blue");
+    becomes(&output_file, "blue");
 }
 
 /// Variables that envconsul derives from the keys below `shop`, after their next change, from any server.
@@ -93,10 +94,10 @@ fn envconsul_reads_keys_as_variables() {
     let subject = Subject::start("envconsul-reads");
     let agent = subject.node("agent");
     let mut index = 0;
-    let mut becomes = |wanted: &[&str]| {
-        wait(&format!("the variables {wanted:?}"), SOON, || {
+    let mut becomes = |expected: &[&str]| {
+        wait(&format!("the variables {expected:?}"), SOON, || {
             let found = environment(agent, &mut index)?;
-            if found == wanted { Ok(()) } else { Err(format!("{found:?}")) }
+            if found == expected { Ok(()) } else { Err(format!("{found:?}")) }
         });
     };
     // Waits from the start, before any key exists.

@@ -78,10 +78,10 @@ impl Daemon {
     /// Waits for a successful exit. Returns the output.
     fn finish(mut self, what: &str, within: Duration) -> String {
         let log = self.log.clone();
-        let said = || fs::read_to_string(&log).unwrap_or_default();
-        let status = wait(what, within, || self.child.try_wait().unwrap().ok_or_else(said));
-        assert!(status.success(), "{what}: {status}\n{}", said());
-        said()
+        let output = || fs::read_to_string(&log).unwrap_or_default();
+        let status = wait(what, within, || self.child.try_wait().unwrap().ok_or_else(output));
+        assert!(status.success(), "{what}: {status}\n{}", output());
+        output()
     }
 }
 

@@ -23,7 +23,7 @@ pub(super) fn get(node: &Node, path: &str, token: &str) -> http::Answer {
     node.request("GET", path, token, "")
 }
 
-pub(super) fn said(answer: &http::Answer) -> (u16, String) {
+pub(super) fn status_and_text(answer: &http::Answer) -> (u16, String) {
     (answer.code, answer.text())
 }
 
@@ -53,11 +53,11 @@ pub(super) fn bootstrap(node: &Node) -> String {
 /// Waits until all nodes of a datacenter are in its catalog.
 pub(super) fn settled(federation: &Federation, dc: &str, root: &str) {
     let agent = federation.agent(dc);
-    let wanted = federation.nodes.iter().filter(|n| n.dc == dc).count();
+    let expected = federation.nodes.iter().filter(|n| n.dc == dc).count();
     wait("all nodes in the catalog", SOON, || {
         let nodes = get(agent, "/v1/catalog/nodes", root).json()?;
         let found = nodes.as_array().map_or(0, Vec::len);
-        if found == wanted { Ok(()) } else { Err(format!("{found} of {wanted}")) }
+        if found == expected { Ok(()) } else { Err(format!("{found} of {expected}")) }
     });
 }
 
@@ -148,9 +148,11 @@ fn who_is_not_known_gets_nothing_and_who_is_gets_what_the_rules_say() {
     for (node, path) in [server, federation.agent("dc1")].into_iter().flat_map(|node| {
         ["/v1/kv/a", "/v1/acl/tokens", "/v1/acl/token/self", "/v1/agent/self"].map(|path| (node, path))
     }) {
-        wait(&format!("the refusal of {path} by {}", node.name), SOON, || match said(&get(node, path, UNKNOWN)) {
-            (403, text) if text == early => Ok(()),
-            other => Err(format!("{other:?}")),
+        wait(&format!("the refusal of {path} by {}", node.name), SOON, || {
+            match status_and_text(&get(node, path, UNKNOWN)) {
+                (403, text) if text == early => Ok(()),
+                other => Err(format!("{other:?}")),
+            }
         });
     }
     // Installers may choose the first token.
@@ -189,10 +191,10 @@ fn who_is_not_known_gets_nothing_and_who_is_gets_what_the_rules_say() {
     federation.agent("dc1").serves(&root);
     // An unknown token is refused by every endpoint at its first request. Each endpoint gets a new one.
     for (at, (method, path)) in PATHS.iter().enumerate() {
-        for (node, who) in [(server, "server"), (federation.agent("dc1"), "agent")] {
-            let made_up = format!("9f2b7c1e-0000-4000-8000-{at:012}{}", &who[..1]);
+        for (node, role) in [(server, "server"), (federation.agent("dc1"), "agent")] {
+            let made_up = format!("9f2b7c1e-0000-4000-8000-{at:012}{}", &role[..1]);
             let answer = node.request(method, path, &made_up, "{}");
-            assert_eq!(said(&answer), (403, "ACL not found".into()), "{method} {path} at the {who}");
+            assert_eq!(status_and_text(&answer), (403, "ACL not found".into()), "{method} {path} at the {role}");
         }
     }
     // Requests without a token see nothing, not even that there is something.
@@ -204,7 +206,7 @@ fn who_is_not_known_gets_nothing_and_who_is_gets_what_the_rules_say() {
         ("/v1/agent/services", "{}"),
     ] {
         let answer = get(server, path, "");
-        assert_eq!(said(&answer), (200, empty.into()), "{path}");
+        assert_eq!(status_and_text(&answer), (200, empty.into()), "{path}");
         assert_eq!(answer.header("x-consul-results-filtered-by-acls"), None, "{path}");
     }
     for (method, path, permission) in [
@@ -359,14 +361,16 @@ fn who_is_not_known_gets_nothing_and_who_is_gets_what_the_rules_say() {
     // A blocking query ends when its token is deleted.
     let index = get(server, "/v1/kv/pub/a", &reader).index();
     let before = server.calls("Kv/Get");
-    let (port, path, secret) = (server.http, format!("/v1/kv/pub/a?index={index}&wait=60s"), reader.clone());
+    let port = server.http;
+    let path = format!("/v1/kv/pub/a?index={index}&wait=60s");
+    let secret = reader.clone();
     let blocked =
         std::thread::spawn(move || http::request_with(port, "GET", &path, &[("X-Consul-Token", &secret)], b""));
     wait("the blocked read", SOON, || {
         if server.calls("Kv/Get") > before { Ok(()) } else { Err("not seen in the log".into()) }
     });
     assert_eq!(server.request("DELETE", &format!("/v1/acl/token/{reader_id}"), &root, "").text(), "true");
-    assert_eq!(said(&blocked.join().unwrap()), (403, "ACL not found".into()));
+    assert_eq!(status_and_text(&blocked.join().unwrap()), (403, "ACL not found".into()));
     for node in [server, agent] {
         wait("the end of the token", SOON, || match get(node, "/v1/kv/pub/a", &reader) {
             answer if answer.code == 403 => Ok(()),
@@ -393,15 +397,16 @@ fn who_is_not_known_gets_nothing_and_who_is_gets_what_the_rules_say() {
         node.start();
     }
     settled(&federation, "dc1", &root);
-    let kept = std::fs::read_to_string(federation.agent("dc1").dir.join("data/acl-tokens.json")).unwrap();
-    assert!(kept.contains(&agents));
+    let stored = std::fs::read_to_string(federation.agent("dc1").dir.join("data/acl-tokens.json")).unwrap();
+    assert!(stored.contains(&agents));
 }
 
 /// A server caches the primary's answer about a token that is not replicated yet. Deleting the token ends this, whatever the cache's TTL.
 #[test]
 fn a_token_that_is_deleted_at_the_primary_ends_where_it_was_asked_of() {
     let (federation, root) = two_sites_for("acl-deleted", "extend-cache", "600s");
-    let (one, two) = (federation.node("dc1-server-1"), federation.node("dc2-server-1"));
+    let one = federation.node("dc1-server-1");
+    let two = federation.node("dc2-server-1");
     token(one, &root, "writes", "key_prefix \"\" { policy = \"write\" }", &json!({}));
     wait("the policy at dc2", SOON, || match get(two, "/v1/acl/policies", &root).text() {
         text if text.contains("\"writes\"") => Ok(()),
@@ -410,7 +415,8 @@ fn a_token_that_is_deleted_at_the_primary_ends_where_it_was_asked_of() {
     for _ in 0..10 {
         let body = json!({ "Policies": [{ "Name": "writes" }] }).to_string();
         let made = one.request("PUT", "/v1/acl/token", &root, &body).json().unwrap();
-        let (id, secret) = (text(&made, "AccessorID"), text(&made, "SecretID"));
+        let id = text(&made, "AccessorID");
+        let secret = text(&made, "SecretID");
         // At once, so that the token is often not replicated yet. Resolving it at the primary may time out.
         wait("the token to hold at dc2", SOON, || two.request("PUT", "/v1/kv/a", &secret, "1").ok());
         wait("the copy", SOON, || get(two, &format!("/v1/acl/token/{id}"), &root).ok().map(drop));
@@ -423,11 +429,11 @@ fn a_token_that_is_deleted_at_the_primary_ends_where_it_was_asked_of() {
 }
 
 /// Starts two datacenters with access control and dc1 as the primary. Returns a management token.
-pub(super) fn two_sites(name: &str, down: &str) -> (Federation, String) {
+pub(super) fn two_datacenters(name: &str, down: &str) -> (Federation, String) {
     two_sites_for(name, down, "1s")
 }
 
-/// As [`two_sites`], with this `token_ttl`.
+/// As [`two_datacenters`], with this `token_ttl`.
 fn two_sites_for(name: &str, down: &str, ttl: &str) -> (Federation, String) {
     let root = "5e0b7a52-6d1c-4f0e-9a53-0d7a4b1f2c3d";
     let mut federation = Federation::prepare(name, 2, 1);
@@ -450,7 +456,7 @@ fn two_sites_for(name: &str, down: &str, ttl: &str) -> (Federation, String) {
 /// forwarded ones.
 #[test]
 fn tokens_hold_behind_a_gateway_that_calls_servers_as_an_agent() {
-    let (mut federation, root) = two_sites("acl-two-certificates", "extend-cache");
+    let (mut federation, root) = two_datacenters("acl-two-certificates", "extend-cache");
     let file = |kind: &str| federation.dir.0.join(format!("certs/dc2-{kind}-consul-0.pem"));
     let key = |kind: &str| federation.dir.0.join(format!("certs/dc2-{kind}-consul-0-key.pem"));
     let gateway = federation.node("dc2-gateway");
@@ -467,8 +473,9 @@ fn tokens_hold_behind_a_gateway_that_calls_servers_as_an_agent() {
 
 #[test]
 fn tokens_hold_in_all_datacenters_but_local_ones_and_unknown_ones_are_refused_with_the_primary_away() {
-    let (mut federation, root) = two_sites("acl-sites", "extend-cache");
-    let (one, two) = (federation.agent("dc1"), federation.agent("dc2"));
+    let (mut federation, root) = two_datacenters("acl-sites", "extend-cache");
+    let one = federation.agent("dc1");
+    let two = federation.agent("dc2");
     let rules = "key_prefix \"\" { policy = \"write\" }";
     let (_, everywhere) = token(one, &root, "everywhere", rules, &json!({}));
     let (local_id, local) = token(one, &root, "local", rules, &json!({ "Local": true }));
@@ -487,21 +494,21 @@ fn tokens_hold_in_all_datacenters_but_local_ones_and_unknown_ones_are_refused_wi
     assert!(listed(one).contains(&local_id) && !listed(two).contains(&local_id), "a local token left its site");
     assert!(listed(two).contains(&own_id) && !listed(one).contains(&own_id), "a local token left its site");
     for (node, secret) in [(two, &local), (one, &own)] {
-        assert_eq!(said(&get(node, "/v1/kv/a", secret)), (403, "ACL not found".into()));
+        assert_eq!(status_and_text(&get(node, "/v1/kv/a", secret)), (403, "ACL not found".into()));
     }
     // A local token is not sent to other datacenters either, which would not find it: they see an anonymous call.
     for node in [one, federation.node("dc1-server-1"), federation.node("dc1-gateway")] {
-        let anonymous = said(&get(node, "/v1/kv/a?dc=dc2", ""));
+        let anonymous = status_and_text(&get(node, "/v1/kv/a?dc=dc2", ""));
         assert!(anonymous.0 == 403 && anonymous.1.contains("Permission denied"), "{anonymous:?}");
-        assert_eq!(said(&get(node, "/v1/kv/a?dc=dc2", &local)), anonymous, "at {}", node.name);
+        assert_eq!(status_and_text(&get(node, "/v1/kv/a?dc=dc2", &local)), anonymous, "at {}", node.name);
         assert_eq!(get(node, "/v1/kv/a?dc=dc2&raw", &everywhere).text(), "1");
     }
     let unknown = get(one, "/v1/kv/a?dc=dc2", UNKNOWN);
     assert!(unknown.code == 403 && unknown.text().ends_with("ACL not found"), "{}", unknown.text());
     // `Running` means that the first full replication is complete.
     let replication = wait("replication to run", SOON, || {
-        let says = get(two, "/v1/acl/replication", &root).json()?;
-        if says["Running"] == true { Ok(says) } else { Err(says.to_string()) }
+        let report = get(two, "/v1/acl/replication", &root).json()?;
+        if report["Running"] == true { Ok(report) } else { Err(report.to_string()) }
     });
     assert_eq!((&replication["Enabled"], &replication["SourceDatacenter"]), (&json!(true), &json!("dc1")));
     assert!(replication["LagMilliseconds"].is_u64(), "{replication}");
@@ -512,14 +519,20 @@ fn tokens_hold_in_all_datacenters_but_local_ones_and_unknown_ones_are_refused_wi
     }
     let two = federation.agent("dc2");
     let server = federation.nodes.iter().find(|n| n.dc == "dc2" && n.part == Part::Server).unwrap();
-    assert_eq!(said(&get(server, "/v1/kv/a", "7d1c9f00-0000-4000-8000-00000000000a")), (403, "ACL not found".into()));
     assert_eq!(
-        said(&server.request("PUT", "/v1/kv/a", "7d1c9f00-0000-4000-8000-00000000000b", "evil")),
+        status_and_text(&get(server, "/v1/kv/a", "7d1c9f00-0000-4000-8000-00000000000a")),
         (403, "ACL not found".into())
     );
-    assert_eq!(said(&get(two, "/v1/kv/a", "7d1c9f00-0000-4000-8000-00000000000c")), (403, "ACL not found".into()));
     assert_eq!(
-        said(&get(two, "/v1/agent/self", "7d1c9f00-0000-4000-8000-00000000000d")),
+        status_and_text(&server.request("PUT", "/v1/kv/a", "7d1c9f00-0000-4000-8000-00000000000b", "evil")),
+        (403, "ACL not found".into())
+    );
+    assert_eq!(
+        status_and_text(&get(two, "/v1/kv/a", "7d1c9f00-0000-4000-8000-00000000000c")),
+        (403, "ACL not found".into())
+    );
+    assert_eq!(
+        status_and_text(&get(two, "/v1/agent/self", "7d1c9f00-0000-4000-8000-00000000000d")),
         (403, "ACL not found".into())
     );
     assert_eq!(get(two, "/v1/kv/a?raw", &everywhere).text(), "1");

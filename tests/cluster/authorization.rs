@@ -20,7 +20,7 @@ use http_body_util::{BodyExt, Full};
 use serde_json::{Value, json};
 use tonic::body::Body;
 
-use super::acl::{bootstrap, get, said, text, token};
+use super::acl::{bootstrap, get, status_and_text, text, token};
 
 /// An existing key.
 const KEY: &str = "top/secret";
@@ -30,12 +30,12 @@ const NO_SESSION: &str = "3d0a6c0e-7a0c-4a7e-9d69-9a6f4a9d8f11";
 const NO_QUERY: &str = "3d0a6c0e-7a0c-4a7e-9d69-9a6f4a9d8f12";
 
 /// Starts one server and an agent with access control. Returns the bootstrap token, which both nodes know.
-fn site(name: &str, more: &Value) -> (Federation, String) {
-    site_at("trace", name, more)
+fn start_datacenter(name: &str, more: &Value) -> (Federation, String) {
+    start_datacenter_at("trace", name, more)
 }
 
-/// As [`site`], with this log level.
-fn site_at(level: &str, name: &str, more: &Value) -> (Federation, String) {
+/// As [`start_datacenter`], with this log level.
+fn start_datacenter_at(level: &str, name: &str, more: &Value) -> (Federation, String) {
     let mut federation = Federation::prepare(name, 1, 1);
     federation.configure(|_| {
         let mut acl = json!({ "enabled": true, "default_policy": "deny", "token_ttl": "1s" });
@@ -133,7 +133,8 @@ fn endpoints() -> Vec<(String, String, &'static str)> {
     let mut all = Vec::new();
     for line in page.lines().filter(|line| line.starts_with("| ") && line.contains("| `/")) {
         let mut cells = line.split('|').map(str::trim).skip(1);
-        let (methods, pattern) = (cells.next().unwrap(), cells.next().unwrap().trim_matches('`'));
+        let methods = cells.next().unwrap();
+        let pattern = cells.next().unwrap().trim_matches('`');
         if pattern == "/v1/acl/" {
             continue;
         }
@@ -148,7 +149,7 @@ fn endpoints() -> Vec<(String, String, &'static str)> {
 }
 
 /// Public in Consul as well.
-const OPEN: &[&str] = &[
+const PUBLIC_PATHS: &[&str] = &[
     "/",
     "/v1/status/leader",
     "/v1/status/peers",
@@ -174,12 +175,12 @@ fn is_denied(answer: &http::Answer) -> bool {
 
 /// Refusal of a login with an unknown method, or of a logout without a token: the same text for all.
 fn is_of_nobody(path: &str, answer: &http::Answer) -> bool {
-    matches!(path, "/v1/acl/login" | "/v1/acl/logout") && said(answer) == (403, "ACL not found".to_owned())
+    matches!(path, "/v1/acl/login" | "/v1/acl/logout") && status_and_text(answer) == (403, "ACL not found".to_owned())
 }
 
 #[test]
 fn every_endpoint_denies_all_alike_who_have_no_right() {
-    let (federation, root) = site_at("warn", "gates-http", &json!({}));
+    let (federation, root) = start_datacenter_at("warn", "gates-http", &json!({}));
     let server = federation.node("dc1-server-1");
     let agent = federation.agent("dc1");
     server.request("PUT", &format!("/v1/kv/{KEY}"), &root, "v").ok().unwrap();
@@ -214,10 +215,15 @@ fn every_endpoint_denies_all_alike_who_have_no_right() {
         for (at, (method, path, body)) in endpoints.iter().enumerate() {
             for node in [server, agent] {
                 let answer = node.request(method, path, &tokens(at), body);
-                if OPEN.contains(&path.as_str()) {
+                if PUBLIC_PATHS.contains(&path.as_str()) {
                     assert_eq!(answer.code, 200, "{of}: {method} {path}");
                 } else {
-                    assert_eq!(said(&answer), (403, "ACL not found".into()), "{of}: {method} {path} at {}", node.name);
+                    assert_eq!(
+                        status_and_text(&answer),
+                        (403, "ACL not found".into()),
+                        "{of}: {method} {path} at {}",
+                        node.name
+                    );
                 }
             }
         }
@@ -242,8 +248,14 @@ fn every_endpoint_denies_all_alike_who_have_no_right() {
             let own = path == "/v1/internal/acl/authorize" && answer.text().contains("\"Allow\":false");
             let counts = path == "/v1/internal/ui/catalog-overview" && !answer.text().contains("\"db\"");
             let copies = matches!(path.as_str(), "/v1/acl/replication");
-            let fine =
-                OPEN.contains(&path.as_str()) || denied || keyring || nothing || absent || own || counts || copies;
+            let fine = PUBLIC_PATHS.contains(&path.as_str())
+                || denied
+                || keyring
+                || nothing
+                || absent
+                || own
+                || counts
+                || copies;
             if !fine {
                 wrong.push(format!("nobody: {method} {path} at {}: {} {}", node.name, answer.code, answer.text()));
             }
@@ -257,7 +269,8 @@ fn every_endpoint_denies_all_alike_who_have_no_right() {
     let (_, reader) = token(server, &root, "reader", &rules, &json!({}));
     let seen = |node: &Node| {
         let list = |path: &str| get(node, path, &root).text();
-        let (kv, nodes) = (list("/v1/kv/?recurse"), list("/v1/catalog/services"));
+        let kv = list("/v1/kv/?recurse");
+        let nodes = list("/v1/catalog/services");
         (kv, nodes, list("/v1/query"), list("/v1/acl/policies"), list("/v1/agent/services"), list("/v1/session/list"))
     };
     let before = [seen(server), seen(agent)];
@@ -306,7 +319,7 @@ fn every_endpoint_denies_all_alike_who_have_no_right() {
 /// Unauthorised uploads are refused before their body is read; a snapshot may have 256 MiB.
 #[test]
 fn nothing_large_is_taken_from_who_may_not_send_it() {
-    let (federation, _) = site_at("warn", "gates-large", &json!({}));
+    let (federation, _) = start_datacenter_at("warn", "gates-large", &json!({}));
     for node in [federation.node("dc1-server-1"), federation.agent("dc1")] {
         for (token, code) in [("", 403), ("8d6b0e3c-0e0f-4c0f-9f3e-5d2f0a7b6c11", 403)] {
             let mut stream = TcpStream::connect(("127.0.0.1", node.http)).unwrap();
@@ -324,7 +337,7 @@ fn nothing_large_is_taken_from_who_may_not_send_it() {
 
 #[test]
 fn no_trick_of_paths_headers_or_keys_leads_around_the_gate() {
-    let (federation, root) = site("gates-tricks", &json!({}));
+    let (federation, root) = start_datacenter("gates-tricks", &json!({}));
     let server = federation.node("dc1-server-1");
     let agent = federation.agent("dc1");
     for key in [KEY, "pub/a", "web/a"] {
@@ -398,7 +411,8 @@ fn no_trick_of_paths_headers_or_keys_leads_around_the_gate() {
             assert_eq!(get(node, "/v1/kv/web/a?raw", &some).text(), "the-value", "{header}");
         }
         // With contradictory tokens, only the first in this order counts: query, header, bearer.
-        let (made_up, bearer) = ("9f2b7c1e-0000-4000-8000-00000000000f", format!("Bearer {root}"));
+        let made_up = "9f2b7c1e-0000-4000-8000-00000000000f";
+        let bearer = format!("Bearer {root}");
         for (path, headers) in [
             (format!("/v1/kv/{KEY}?token={made_up}"), vec![("X-Consul-Token", root.as_str())]),
             (format!("/v1/kv/{KEY}"), vec![("X-Consul-Token", made_up), ("Authorization", bearer.as_str())]),

@@ -28,7 +28,7 @@ use causeway_testkit::harness::{Federation, Node, Part, SOON, causeway, wait, wa
 use hickory_proto::rr::RecordType;
 use serde_json::json;
 
-fn prepare(name: &str, life: &str) -> Federation {
+fn prepare(name: &str, lifetime: &str) -> Federation {
     let federation = Federation::prepare(name, 1, 2);
     federation.configure(|node| match node.part {
         Part::Agent => json!({
@@ -37,7 +37,7 @@ fn prepare(name: &str, life: &str) -> Federation {
             "ports": {"serf_lan": node.serf, "http": node.http, "dns": node.dns, "server": node.rpc, "https": node.wan},
             "services": [{"name": "web", "port": 80}],
         }),
-        _ => json!({"auto_encrypt": {"allow_tls": true, "certificate_ttl": life}}),
+        _ => json!({"auto_encrypt": {"allow_tls": true, "certificate_ttl": lifetime}}),
     });
     federation
 }
@@ -47,12 +47,12 @@ fn ca(federation: &Federation) -> Files {
 }
 
 fn issued(federation: &Federation) -> Arc<Material> {
-    let file = kept(federation.agent("dc1"));
+    let file = stored_certificate(federation.agent("dc1"));
     let files = Files { cert: Some(file.clone().into()), key: Some(file.into()), ..ca(federation) };
     Material::for_agent(files, "consul").unwrap()
 }
 
-fn kept(agent: &Node) -> Box<Path> {
+fn stored_certificate(agent: &Node) -> Box<Path> {
     agent.dir.join("data/auto-encrypt.pem").into()
 }
 
@@ -101,7 +101,7 @@ async fn an_agent_is_given_a_certificate_and_nobody_anything_else() {
     assert_eq!(refused, None);
     assert_eq!(agent.lookup("web.service.consul.", RecordType::SRV).ports(), [80]);
     assert_eq!(agent.put("/v1/kv/a", "b").code, 200);
-    let file = kept(agent);
+    let file = stored_certificate(agent);
     assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
     assert!(!agent.log().contains("PRIVATE KEY") && !federation.node("dc1-server-1").log().contains("PRIVATE KEY"));
 
@@ -131,8 +131,8 @@ async fn an_agent_is_given_a_certificate_and_nobody_anything_else() {
         let request = SignRequest { csr: csr.clone(), ..SignRequest::default() };
         SigningClient::new(signing.clone()).sign(request).await
     };
-    let asked = refusal(sign, |status| Reason::of(status) == Reason::Denied).await;
-    assert_eq!(Reason::of(&asked), Reason::Denied, "{asked:?}");
+    let status = refusal(sign, |status| Reason::of(status) == Reason::Denied).await;
+    assert_eq!(Reason::of(&status), Reason::Denied, "{status:?}");
     for refused in [
         KvClient::new(signing.clone()).get(GetRequest { key: "a".into() }).await.unwrap_err(),
         leader(&signing).await.unwrap_err(),
@@ -178,14 +178,14 @@ async fn an_agent_is_given_a_certificate_and_nobody_anything_else() {
 
     // It is renewed before it expires, without a failed request.
     let before = fs::read(&file).unwrap();
-    let mut asked = 0;
+    let mut answer_count = 0;
     wait("another certificate", SOON, || {
         let answer = agent.get("/v1/kv/a?raw&consistent");
-        assert_eq!((answer.code, answer.text().as_str()), (200, "b"), "after {asked} answers");
-        asked += 1;
-        if fs::read(&file).unwrap() == before { Err(format!("{asked} answers")) } else { Ok(()) }
+        assert_eq!((answer.code, answer.text().as_str()), (200, "b"), "after {answer_count} answers");
+        answer_count += 1;
+        if fs::read(&file).unwrap() == before { Err(format!("{answer_count} answers")) } else { Ok(()) }
     });
-    println!("{asked} answers until the certificate was renewed");
+    println!("{answer_count} answers until the certificate was renewed");
     // After a restart it uses the stored certificate.
     let agent = federation.node_mut("dc1-agent");
     agent.terminate();
@@ -202,7 +202,7 @@ fn servers_with_another_authority_are_asked_again() {
         node.start();
     }
     federation.settle();
-    let before = fs::read(kept(federation.agent("dc1"))).unwrap();
+    let before = fs::read(stored_certificate(federation.agent("dc1"))).unwrap();
     for node in federation.nodes.iter_mut().filter(|n| n.part == Part::Server) {
         node.kill();
         fs::remove_dir_all(node.dir.join("data/raft")).unwrap();
@@ -214,7 +214,7 @@ fn servers_with_another_authority_are_asked_again() {
         let found = federation.node("dc1-server-1").get("/v1/catalog/service/web").json()?;
         if found.as_array().is_some_and(|all| all.len() == 1) { Ok(()) } else { Err(found.to_string()) }
     });
-    assert_ne!(fs::read(kept(federation.agent("dc1"))).unwrap(), before);
+    assert_ne!(fs::read(stored_certificate(federation.agent("dc1"))).unwrap(), before);
 }
 
 /// If the servers do not issue certificates, the agent's log says what to configure.
@@ -227,5 +227,5 @@ fn servers_that_make_none_are_named() {
     }
     let agent = federation.agent("dc1");
     wait_for_log("set auto_encrypt.allow_tls on the servers", || agent.log());
-    assert!(!kept(agent).exists());
+    assert!(!stored_certificate(agent).exists());
 }

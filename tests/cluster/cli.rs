@@ -59,7 +59,8 @@ fn commands_say(real: Option<PathBuf>) {
     std::fs::write(&bad, r#"{"no_such_option": 1}"#).unwrap();
     let good = federation.dir.0.join("good.json");
     std::fs::write(&good, r#"{"datacenter": "dc1", "data_dir": "/tmp/never-written"}"#).unwrap();
-    let (bad, good) = (bad.to_str().unwrap(), good.to_str().unwrap());
+    let bad = bad.to_str().unwrap();
+    let good = good.to_str().unwrap();
 
     let rows: Vec<(Vec<&str>, i32, &str)> = vec![
         (vec!["kv", "get", "a/b"], 1, "Error! No key exists at: a/b"),
@@ -112,11 +113,11 @@ fn commands_say(real: Option<PathBuf>) {
             && args != ["members", "-wan"]
     };
     let mut wrong = Vec::new();
-    for (args, code, piece) in &rows {
-        let said = run(&ours, http, args);
-        let all = format!("{}{}", said.out, said.err);
-        if said.code != *code || !all.contains(piece) {
-            wrong.push(format!("{args:?}: wanted {code} {piece:?}, got {said:?}"));
+    for (args, code, excerpt) in &rows {
+        let output = run(&ours, http, args);
+        let all = format!("{}{}", output.out, output.err);
+        if output.code != *code || !all.contains(excerpt) {
+            wrong.push(format!("{args:?}: wanted {code} {excerpt:?}, got {output:?}"));
         }
         if let Some(real) = &real {
             if matches!(args.as_slice(), ["kv", "delete", ..]) {
@@ -125,24 +126,25 @@ fn commands_say(real: Option<PathBuf>) {
             let theirs = run(real, http, args);
             // Consul may append its help to an error, and the help names Consul.
             let first = |text: &str| text.lines().next().unwrap_or_default().to_owned();
-            let same = said.out == theirs.out && first(&said.err) == first(&theirs.err);
-            if said.code != theirs.code || (alike(args) && !same) {
-                wrong.push(format!("{args:?}:\n  ours   {said:?}\n  theirs {theirs:?}"));
+            let same = output.out == theirs.out && first(&output.err) == first(&theirs.err);
+            if output.code != theirs.code || (alike(args) && !same) {
+                wrong.push(format!("{args:?}:\n  ours   {output:?}\n  theirs {theirs:?}"));
             }
         }
     }
     // Consul has no such command.
-    for (kind, code, piece) in [("-kind=key", 0, "removed   key a/b\n"), ("-kind=value", 1, "unknown kind \"value\"")] {
-        let said = run(&ours, http, &["changes", kind]);
-        if said.code != code || !format!("{}{}", said.out, said.err).contains(piece) {
-            wrong.push(format!("changes {kind}: {said:?}"));
+    for (kind, code, excerpt) in [("-kind=key", 0, "removed   key a/b\n"), ("-kind=value", 1, "unknown kind \"value\"")]
+    {
+        let output = run(&ours, http, &["changes", kind]);
+        if output.code != code || !format!("{}{}", output.out, output.err).contains(excerpt) {
+            wrong.push(format!("changes {kind}: {output:?}"));
         }
     }
     for list in [&["catalog", "nodes", "-changes"][..], &["catalog", "services", "-tags", "-changes"]] {
-        let said = run(&ours, http, list);
-        let mut rows = said.out.lines().skip(usize::from(list[1] == "nodes")).peekable();
-        if said.code != 0 || rows.peek().is_none() || !rows.all(|row| row.ends_with('Z')) {
-            wrong.push(format!("{list:?}: {said:?}"));
+        let output = run(&ours, http, list);
+        let mut rows = output.out.lines().skip(usize::from(list[1] == "nodes")).peekable();
+        if output.code != 0 || rows.peek().is_none() || !rows.all(|row| row.ends_with('Z')) {
+            wrong.push(format!("{list:?}: {output:?}"));
         }
     }
     // Its name sorts first and its distance is unknown. All other nodes are on this machine, equally near.
@@ -151,14 +153,14 @@ fn commands_say(real: Option<PathBuf>) {
         federation.agent("dc1").put("/v1/catalog/register", far).ok().map(|_| ())
     });
     causeway_testkit::harness::wait("nodes to come by their distance", SOON, || {
-        let said = run(&ours, http, &["catalog", "nodes", "-near=dc1-server-1"]);
-        let first = said.out.lines().nth(1).unwrap_or("a-far ");
-        if said.code != 0 || first.starts_with("a-far ") { Err(format!("{said:?}")) } else { Ok(()) }
+        let output = run(&ours, http, &["catalog", "nodes", "-near=dc1-server-1"]);
+        let first = output.out.lines().nth(1).unwrap_or("a-far ");
+        if output.code != 0 || first.starts_with("a-far ") { Err(format!("{output:?}")) } else { Ok(()) }
     });
     // Last, since the agent then ends.
-    let said = run(&ours, http, &["leave"]);
-    if (said.code, said.out.as_str()) != (0, "Graceful leave complete\n") {
-        wrong.push(format!("leave: {said:?}"));
+    let output = run(&ours, http, &["leave"]);
+    if (output.code, output.out.as_str()) != (0, "Graceful leave complete\n") {
+        wrong.push(format!("leave: {output:?}"));
     }
     let agent = federation.node_mut("dc1-agent");
     causeway_testkit::harness::wait("the agent to end", SOON, || {
@@ -168,9 +170,9 @@ fn commands_say(real: Option<PathBuf>) {
             None => Err("still running".to_owned()),
         }
     });
-    let said = run(&ours, http, &["members"]);
-    if said.code != 1 || !said.err.contains("Error retrieving members") {
-        wrong.push(format!("members of nobody: {said:?}"));
+    let output = run(&ours, http, &["members"]);
+    if output.code != 1 || !output.err.contains("Error retrieving members") {
+        wrong.push(format!("members of nobody: {output:?}"));
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
@@ -185,20 +187,21 @@ fn links_that_are_refused_at_first_are_followed() {
     let addr = listener.local_addr().unwrap();
     // Ends with the test process.
     std::thread::spawn(move || {
-        let (mut links, mut waiting) = (0, Vec::new());
+        let mut links = 0;
+        let mut waiting = Vec::new();
         for mut stream in listener.incoming().flatten() {
             // Requests here have no body.
             let lines = BufReader::new(stream.try_clone().unwrap()).lines().map_while(Result::ok);
             let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
-            let asked = head.first().map_or("", String::as_str);
+            let command_name = head.first().map_or("", String::as_str);
             // Clients without an index send 1.
-            if asked.contains("index=") && !asked.contains("index=1&") {
+            if command_name.contains("index=") && !command_name.contains("index=1&") {
                 // No changes yet: hold the request.
                 waiting.push(stream);
                 continue;
             }
             let link = r#"{"Index": 9, "Kind": "link", "Gateway": "g", "Datacenter": "dc2", "Path": "quic"}"#;
-            links += u32::from(asked.contains("kind=link"));
+            links += u32::from(command_name.contains("kind=link"));
             let (status, index, changes) = match links {
                 0 => ("200 OK", 3, ""),
                 1 => ("503 Service Unavailable", 1, ""),

@@ -59,7 +59,8 @@ fn no_flag_of_consuls_is_missing() {
     let mut wrong = Vec::new();
     for command in COMMANDS.split('|') {
         let known = |what: &str| DIFFERENCES.iter().any(|(c, w, _)| *c == command && (*w == what || *w == "*"));
-        let (theirs, own) = (run(&real, command, "-h"), run(ours, command, "-h"));
+        let theirs = run(&real, command, "-h");
+        let own = run(ours, command, "-h");
         let missing: Vec<String> = flags(&theirs).difference(&flags(&own)).filter(|f| !known(f)).cloned().collect();
         if !missing.is_empty() {
             wrong.push(format!("{command}: without {missing:?}"));
@@ -69,7 +70,8 @@ fn no_flag_of_consuls_is_missing() {
             wrong.push(format!("{command} -h: {:?}, theirs {:?}", end(&own), end(&theirs)));
         }
         // Groups of commands take no flags and print their help.
-        let (theirs, own) = (run(&real, command, "-no-such-flag"), run(ours, command, "-no-such-flag"));
+        let theirs = run(&real, command, "-no-such-flag");
+        let own = run(ours, command, "-no-such-flag");
         let first = |out: &Output| {
             let text = String::from_utf8_lossy(&out.stderr).into_owned();
             let line = text.lines().next().unwrap_or_default().replace("consul", "causeway");

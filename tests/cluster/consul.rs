@@ -41,7 +41,8 @@ fn is_a_member(name: &str, consul: Option<&str>) {
     }
     federation.nodes.iter_mut().filter(|node| node.child.is_none()).for_each(Node::start);
 
-    let (theirs, ours) = (federation.node("dc2-server-1"), federation.agent("dc1"));
+    let theirs = federation.node("dc2-server-1");
+    let ours = federation.agent("dc1");
     let put = |at: &Node, path: &str, body: &str| {
         wait(path, SOON, || at.put(path, body).ok());
     };

@@ -165,7 +165,7 @@ impl Agent {
     }
 
     /// Exit code, stdout and stderr, with IDs, numbers and white space normalised.
-    fn say(&self, binary: &Path, row: &str) -> (Option<i32>, String, String) {
+    fn run_row(&self, binary: &Path, row: &str) -> (Option<i32>, String, String) {
         let dir = self.dir.display().to_string();
         let out = Command::new(binary)
             .args(row.split(' ').map(|word| word.replace("DIR", &dir)))
@@ -205,7 +205,8 @@ fn consuls_command_line_says_the_same_of_both_agents() {
     let on_theirs = Agent::start(&real, dir.0.join("theirs"), &more);
     let mut wrong = Vec::new();
     for (row, compare) in ROWS {
-        let (a, b) = (on_theirs.say(&real, row), on_ours.say(&real, row));
+        let a = on_theirs.run_row(&real, row);
+        let b = on_ours.run_row(&real, row);
         let same = match compare {
             All => a == b,
             Code(_) => a.0 == b.0,
@@ -218,7 +219,8 @@ fn consuls_command_line_says_the_same_of_both_agents() {
     on_theirs.clear();
     on_ours.clear();
     for (row, compare) in ROWS {
-        let (a, b) = (on_theirs.say(&real, row), on_theirs.say(&ours, row));
+        let a = on_theirs.run_row(&real, row);
+        let b = on_theirs.run_row(&ours, row);
         let known = OURS.iter().any(|(r, _)| r == row);
         let same = match compare {
             All => a == b,

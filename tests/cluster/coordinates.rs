@@ -91,9 +91,9 @@ fn what_is_near_comes_first() {
     wait("every node's measured coordinate", SOON, || {
         let found = coordinates(agent)?;
         for node in &own {
-            let told = found.iter().find(|c| c["Node"] == *node.name);
-            if !told.is_some_and(|c| measured(&c["Coord"])) {
-                return Err(format!("{}: {told:?}", node.name));
+            let entry = found.iter().find(|c| c["Node"] == *node.name);
+            if !entry.is_some_and(|c| measured(&c["Coord"])) {
+                return Err(format!("{}: {entry:?}", node.name));
             }
         }
         Ok(())
@@ -153,7 +153,8 @@ fn what_is_near_comes_first() {
         assert_eq!(execute("q-x2/execute?near=x1"), ["x1", "x4", "x2", "x3"], "the request counts");
         assert_eq!(execute("q-none/execute?near=x4&limit=2"), ["x4", "x1"], "sorted before it is cut");
         assert_eq!(execute("q-agent/execute")[0], "x1");
-        let (far, near) = (["127.0.0.102", "127.0.0.104", "127.0.0.101", "127.0.0.103"], "127.0.0.101");
+        let far = ["127.0.0.102", "127.0.0.104", "127.0.0.101", "127.0.0.103"];
+        let near = "127.0.0.101";
         // Without EDNS, `udp_answer_limit` allows three answers.
         assert_eq!(dig(agent, "q-x2.query.consul.", "127.0.0.1", None).0, far[..3]);
         assert_eq!(dig(agent, "q-ip.query.consul.", "127.0.0.102", None).0, far[..3], "by the client's address");
@@ -183,8 +184,8 @@ fn what_is_near_comes_first() {
         let measured = ms.is_some_and(|ms| ms > 0.025 && ms < 100.0);
         if code == Some(0) && measured && text.contains("(using WAN coordinates)") { Ok(()) } else { Err(text) }
     });
-    let sites = agent.get("/v1/coordinate/datacenters").json().unwrap();
-    let shown: Vec<_> = list(&sites).iter().map(|s| (s["Datacenter"].clone(), s["AreaID"].clone())).collect();
+    let datacenters = agent.get("/v1/coordinate/datacenters").json().unwrap();
+    let shown: Vec<_> = list(&datacenters).iter().map(|s| (s["Datacenter"].clone(), s["AreaID"].clone())).collect();
     assert_eq!(shown, [(json!("dc1"), json!("wan")), (json!("dc2"), json!("wan"))]);
     assert_eq!(agent.cli_line("rtt -wan x1 x2").0, Some(1));
     // Coordinates of another datacenter can be read.

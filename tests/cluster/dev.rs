@@ -78,7 +78,9 @@ impl Drop for Dev {
 fn dev_starts_answers_ends_and_finds_its_state_again() {
     let dir = Dir::new("dev");
     // Each datacenter takes the next port, and its first `web` one that is 200 above that of HTTP.
-    let (http_port, dns_port, base) = (free_ports_with_others_at(2, 200), free_ports(2), free_ports(80));
+    let http_port = free_ports_with_others_at(2, 200);
+    let dns_port = free_ports(2);
+    let base = free_ports(80);
     let mut dev = Dev::start(&dir, http_port, dns_port, base, "2");
     for words in ["leader elected", "members joined", "linked with 1 other datacenter", "sample services registered"] {
         dev.expect(words);
@@ -113,22 +115,23 @@ fn dev_starts_answers_ends_and_finds_its_state_again() {
     let line = dev.expect("  kdig");
     let port =
         |after: &str| line.split(after).nth(1).and_then(|rest| rest.split([' ', ')']).next()).unwrap().to_owned();
-    let (tls, https) = (port("127.0.0.1 -p "), port("HTTPS: -p "));
+    let tls = port("127.0.0.1 -p ");
+    let https = port("HTTPS: -p ");
     for (transport, port) in [("+tls", &tls), ("+quic", &tls), ("+https", &https)] {
         let mut kdig = Command::new("kdig");
         kdig.args(["@127.0.0.1", "-p", port, "+time=20", transport, "+short", "web.service.consul"]);
-        if let Ok(said) = kdig.output() {
-            assert!(String::from_utf8_lossy(&said.stdout).starts_with("127.0.0."), "{transport}: {said:?}");
+        if let Ok(output) = kdig.output() {
+            assert!(String::from_utf8_lossy(&output.stdout).starts_with("127.0.0."), "{transport}: {output:?}");
         }
     }
     let line = dev.expect("  curl --doh-insecure");
-    if let Ok(said) = Command::new("curl").args(line.split_whitespace().skip(1)).output() {
-        assert!(said.stdout.ends_with(b"of dc2\n"), "{line}: {said:?}");
+    if let Ok(output) = Command::new("curl").args(line.split_whitespace().skip(1)).output() {
+        assert!(output.stdout.ends_with(b"of dc2\n"), "{line}: {output:?}");
     }
     // The printed commands need no `causeway` on the PATH.
     let line = dev.expect(" kv put ");
-    let said = Command::new("/bin/sh").args(["-c", &line]).env("PATH", "/nonexist").output().unwrap();
-    assert!(said.status.success(), "{line}: {said:?}");
+    let output = Command::new("/bin/sh").args(["-c", &line]).env("PATH", "/nonexist").output().unwrap();
+    assert!(output.status.success(), "{line}: {output:?}");
     assert_eq!(http::request(http_port, "GET", "/v1/kv/greeting?dc=dc2&raw", b"").text(), "hello");
     assert_eq!(http::request(http_port, "PUT", "/v1/kv/kept?dc=dc2", b"yes").text(), "true");
     http::request(http_port + 1, "PUT", "/v1/agent/service/maintenance/web-1?enable=true&reason=test", b"")

@@ -60,7 +60,7 @@ fn idle_connections_keep_nobody_from_being_answered() {
     });
 
     // One connection queries regularly. Ten times the limit of others send nothing, or half a query.
-    let mut asks = open(&node);
+    let mut client = open(&node);
     let mut idle: Vec<TcpStream> = Vec::new();
     for n in 0..400_u16 {
         let mut stream = open(&node);
@@ -70,8 +70,8 @@ fn idle_connections_keep_nobody_from_being_answered() {
         }
         idle.push(stream);
         if n % 10 == 0 {
-            asks.write_all(&question(n)).unwrap();
-            assert_eq!(answer(&mut asks), Ok(n), "who asks is not the one that is idle for longest");
+            client.write_all(&question(n)).unwrap();
+            assert_eq!(answer(&mut client), Ok(n), "who asks is not the one that is idle for longest");
             let mut new = open(&node);
             new.write_all(&question(n)).unwrap();
             assert_eq!(answer(&mut new), Ok(n), "a new one finds a place");
@@ -90,19 +90,19 @@ fn idle_connections_keep_nobody_from_being_answered() {
         if closed(&mut idle[398]) { Ok(()) } else { Err("open".into()) }
     });
     assert!(!closed(&mut idle[399]));
-    // The connection still works, also for a query in two pieces.
-    let asked = question(399);
-    idle[399].write_all(&asked[..9]).unwrap();
+    // The connection still works, also for a query in two chunks.
+    let query = question(399);
+    idle[399].write_all(&query[..9]).unwrap();
     causeway_testkit::harness::pause();
-    idle[399].write_all(&asked[9..]).unwrap();
+    idle[399].write_all(&query[9..]).unwrap();
     assert_eq!(answer(&mut idle[399]), Ok(399));
     drop(idle);
 
-    // Pipelined queries in small pieces, on a connection that is then closed for writing.
+    // Pipelined queries in small chunks, on a connection that is then closed for writing.
     let mut stream = open(&node);
     let all: Vec<u8> = (1..=40).flat_map(question).collect();
-    for piece in all.chunks(7) {
-        stream.write_all(piece).unwrap();
+    for chunk in all.chunks(7) {
+        stream.write_all(chunk).unwrap();
     }
     stream.shutdown(std::net::Shutdown::Write).unwrap();
     let mut ids: Vec<u16> = (1..=40).map(|_| answer(&mut stream).unwrap()).collect();
@@ -123,7 +123,8 @@ fn idle_connections_keep_nobody_from_being_answered() {
     // A reload shortens the idle timeout for new connections.
     write(&node, &json!({"tcp_idle_timeout": "1s"}));
     node.put("/v1/agent/reload", "").ok().unwrap();
-    let (began, mut stream) = (Instant::now(), open(&node));
+    let began = Instant::now();
+    let mut stream = open(&node);
     assert_eq!(stream.read(&mut [0]).unwrap(), 0);
     assert!(began.elapsed() >= Duration::from_millis(900));
 }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use causeway_testkit::harness::{Federation, Node, Part, SOON, wait};
 use serde_json::{Value, json};
 
-fn heard(node: &Node, name: &str) -> Vec<Value> {
+fn received_events(node: &Node, name: &str) -> Vec<Value> {
     let list = node.get(&format!("/v1/event/list?name={name}")).json().unwrap();
     list.as_array().cloned().unwrap_or_default()
 }
@@ -19,7 +19,7 @@ fn of<'a>(federation: &'a Federation, dc: &'a str) -> impl Iterator<Item = &'a N
 fn all_hear<'a>(nodes: impl Iterator<Item = &'a Node>, name: &str, id: &Value) -> Duration {
     let began = Instant::now();
     for node in nodes {
-        wait(&format!("{} to hear {name}", node.name), SOON, || match heard(node, name).as_slice() {
+        wait(&format!("{} to hear {name}", node.name), SOON, || match received_events(node, name).as_slice() {
             [one] if one["ID"] == *id => Ok(()),
             other => Err(format!("{other:?}")),
         });
@@ -29,7 +29,7 @@ fn all_hear<'a>(nodes: impl Iterator<Item = &'a Node>, name: &str, id: &Value) -
 
 fn nobody_heard<'a>(nodes: impl Iterator<Item = &'a Node>, name: &str) {
     for node in nodes {
-        assert_eq!(heard(node, name), Vec::<Value>::new(), "{} heard {name}", node.name);
+        assert_eq!(received_events(node, name), Vec::<Value>::new(), "{} heard {name}", node.name);
     }
 }
 
@@ -42,7 +42,8 @@ fn events_are_heard_where_they_are_fired() {
     let mut federation = Federation::prepare_each("events", &[2, 1]);
     federation.nodes.iter_mut().for_each(Node::start);
     federation.settle();
-    let (here, there) = (federation.agent("dc1"), federation.agent("dc2"));
+    let here = federation.agent("dc1");
+    let there = federation.agent("dc2");
 
     // Within the datacenter.
     let fired = fire(here, "deploy", "payload");
@@ -52,7 +53,8 @@ fn events_are_heard_where_they_are_fired() {
         json!({"ID": id, "Name": "deploy", "Payload": "cGF5bG9hZA==", "NodeFilter": "", "ServiceFilter": "", "TagFilter": "", "Version": 1, "LTime": 0})
     );
     println!("heard by all of dc1 within {:?}", all_hear(of(&federation, "dc1"), "deploy", &id));
-    let times: Vec<u64> = of(&federation, "dc1").map(|n| heard(n, "deploy")[0]["LTime"].as_u64().unwrap()).collect();
+    let times: Vec<u64> =
+        of(&federation, "dc1").map(|n| received_events(n, "deploy")[0]["LTime"].as_u64().unwrap()).collect();
     assert!(times[0] > 0 && times.iter().all(|t| *t == times[0]), "{times:?}");
 
     // To another datacenter: its servers broadcast the event there, with the same ID.
@@ -115,7 +117,7 @@ fn events_are_heard_where_they_are_fired() {
     let (code, out) = here.cli(&["event", "-name", "typed", "-node", "agent", "-datacenter", "dc2", "by hand"]);
     let typed = out.trim().strip_prefix("Event ID: ").unwrap_or_else(|| panic!("{code:?} {out}"));
     all_hear(std::iter::once(there), "typed", &json!(typed));
-    assert_eq!(heard(there, "typed")[0]["Payload"], "YnkgaGFuZA==");
+    assert_eq!(received_events(there, "typed")[0]["Payload"], "YnkgaGFuZA==");
     // As in Consul: the error, then the help.
     let (code, out) = here.cli(&["event", "x"]);
     let help = out.strip_prefix("Event name must be specified\n\n").unwrap_or_else(|| panic!("{out}"));

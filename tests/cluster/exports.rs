@@ -34,7 +34,9 @@ fn ports(node: &Node, name: &str) -> Result<Vec<u16>, String> {
 #[test]
 fn a_datacenter_sees_what_is_exported_to_it_and_no_more() {
     let federation = Federation::start("exports", 3, 1);
-    let (hub, child, other) = (federation.agent("dc1"), federation.agent("dc2"), federation.agent("dc3"));
+    let hub = federation.agent("dc1");
+    let child = federation.agent("dc2");
+    let other = federation.agent("dc3");
     register(hub, "web", 81);
     register(hub, "db", 82);
     register(other, "web", 91);
@@ -94,11 +96,12 @@ fn a_datacenter_sees_what_is_exported_to_it_and_no_more() {
     });
     wait("the hub's catalog to be forgotten", SOON, || {
         let listed = child.try_cli(&["federation", "status", "-format=json"]).1;
-        let sites: Value = serde_json::from_str(&listed).map_err(|_| listed)?;
-        let hub_there = sites.as_array().and_then(|all| all.iter().find(|site| site["Datacenter"] == "dc1"));
+        let datacenters: Value = serde_json::from_str(&listed).map_err(|_| listed)?;
+        let hub_there =
+            datacenters.as_array().and_then(|all| all.iter().find(|datacenter| datacenter["Datacenter"] == "dc1"));
         match hub_there {
             Some(hub) if hub["Servers"] == json!([]) && hub["Catalogue"] == Value::Null => Ok(()),
-            _ => Err(sites.to_string()),
+            _ => Err(datacenters.to_string()),
         }
     });
 
@@ -180,17 +183,17 @@ fn a_datacenter_sees_what_is_exported_to_it_and_no_more() {
     reload(&federation, "dc1");
     let burst = |node: &Node| {
         let port = node.http;
-        let ask = move || causeway_testkit::harness::http::request(port, "GET", "/v1/kv/shared/a?raw&dc=dc1", b"");
-        let asked: Vec<_> = (0..30).map(|_| std::thread::spawn(ask)).collect();
-        asked.into_iter().map(|asked| asked.join().unwrap()).map(|a| (a.code, a.text())).collect::<Vec<_>>()
+        let request = move || causeway_testkit::harness::http::request(port, "GET", "/v1/kv/shared/a?raw&dc=dc1", b"");
+        let requests: Vec<_> = (0..30).map(|_| std::thread::spawn(request)).collect();
+        requests.into_iter().map(|thread| thread.join().unwrap()).map(|a| (a.code, a.text())).collect::<Vec<_>>()
     };
     let done = |answers: &[(u16, String)]| answers.iter().filter(|(code, _)| *code == 200).count();
     // Background calls of dc3 count as well, so a whole burst may be refused.
     let answers = wait("a call of dc3 to be let through", SOON, || {
         let begun = Instant::now();
         let answers = burst(other);
-        let most = 2 + usize::try_from(begun.elapsed().as_secs()).unwrap();
-        assert!(done(&answers) <= most, "{most} may be done: {answers:?}");
+        let max = 2 + usize::try_from(begun.elapsed().as_secs()).unwrap();
+        assert!(done(&answers) <= max, "{max} may be done: {answers:?}");
         if done(&answers) > 0 { Ok(answers) } else { Err(format!("{answers:?}")) }
     });
     assert!(answers.iter().any(|(_, text)| text.contains("1 calls a second (exports.rate)")), "{answers:?}");
@@ -210,7 +213,8 @@ fn a_datacenter_sees_what_is_exported_to_it_and_no_more() {
 #[test]
 fn ruling_is_refused_to_other_datacenters() {
     let federation = Federation::start("ruling", 2, 1);
-    let (one, two) = (federation.agent("dc1"), federation.agent("dc2"));
+    let one = federation.agent("dc1");
+    let two = federation.agent("dc2");
     let keys = |node: &Node, of: &str| {
         let pools = node.get("/v1/operator/keyring").json().unwrap();
         let pools = pools.as_array().unwrap();
@@ -231,7 +235,7 @@ fn ruling_is_refused_to_other_datacenters() {
     let address = peers["Servers"][0]["Address"].as_str().unwrap().to_owned();
     let remove = format!("/v1/operator/raft/peer?dc=dc2&address={address}");
     let autopilot = r#"{"CleanupDeadServers":false}"#;
-    let asked = |method: &str, path: &str, body: &str| {
+    let send = |method: &str, path: &str, body: &str| {
         let answer = causeway_testkit::harness::http::request(one.http, method, path, body.as_bytes());
         (answer.code, answer.text())
     };
@@ -241,13 +245,13 @@ fn ruling_is_refused_to_other_datacenters() {
         ("GET", "/v1/snapshot?dc=dc2", ""),
         ("PUT", "/v1/event/fire/_rexec?dc=dc2", rexec),
     ] {
-        let (code, text) = asked(method, path, body);
+        let (code, text) = send(method, path, body);
         assert!(code == 403 && text.contains("Permission denied"), "{method} {path}: {code} {text}");
     }
     let own = one.get("/v1/snapshot").ok().unwrap().body;
     let refused = causeway_testkit::harness::http::request(one.http, "PUT", "/v1/snapshot?dc=dc2", &own);
     assert!(refused.code == 403 && refused.text().contains("Permission denied"), "{} {}", refused.code, refused.text());
-    assert_eq!(asked("PUT", "/v1/event/fire/deploy?dc=dc2", "").0, 200, "other events are data");
+    assert_eq!(send("PUT", "/v1/event/fire/deploy?dc=dc2", "").0, 200, "other events are data");
     let listed = two.try_cli(&["federation", "exports"]).1;
     assert!(listed.contains("no administration (keyring, operator, snapshot, exec)"), "{listed}");
 
@@ -261,7 +265,7 @@ fn ruling_is_refused_to_other_datacenters() {
     });
     // The export allows reading only, so keys are still installed in the own datacenter alone.
     wait("its own key again", SOON, || install(one).ok());
-    assert_eq!(asked("GET", "/v1/snapshot?dc=dc2", "").0, 403);
+    assert_eq!(send("GET", "/v1/snapshot?dc=dc2", "").0, 403);
     assert_eq!(keys(two, "dc2"), Some(1), "nothing was changed there");
     let listed = two.try_cli(&["federation", "exports"]).1;
     assert!(listed.contains("read keyring"), "{listed}");

@@ -14,7 +14,8 @@ use crate::relay::hub_and_spokes;
 #[test]
 fn a_prepared_query_goes_to_the_other_datacenter() {
     let mut federation = Federation::start("failover", 2, 1);
-    let (here, there) = (federation.agent("dc1"), federation.agent("dc2"));
+    let here = federation.agent("dc1");
+    let there = federation.agent("dc2");
     there
         .put("/v1/agent/service/register", r#"{"Name":"web","Address":"127.0.0.9","Port":81,"Tags":["a"]}"#)
         .ok()
@@ -97,7 +98,8 @@ fn plain_names_fall_over_and_come_back() {
         node.start();
     }
     federation.settle();
-    let (here, there) = (federation.agent("dc1"), federation.agent("dc2"));
+    let here = federation.agent("dc1");
+    let there = federation.agent("dc2");
     register(here, 81);
     register(there, 82);
     answers(here, "web.service.consul.", &[81]);
@@ -136,18 +138,19 @@ fn plain_names_fall_over_and_come_back() {
     answers(here, "web.service.consul.", &[81]);
     // A blocking client is told of the failover, and never of an empty list: dc2 has an instance all the time.
     let mut index = here.get("/v1/health/service/web?passing").index();
-    let (port, end) = (here.http, Instant::now() + SOON);
+    let port = here.http;
+    let end = Instant::now() + SOON;
     let blocked = std::thread::spawn(move || {
         loop {
             assert!(Instant::now() < end, "a blocking client is not told of the failover");
             let path = format!("/v1/health/service/web?passing&index={index}&wait=1m");
-            let told = http::request(port, "GET", &path, b"");
-            let nodes = told.json().unwrap();
-            assert_ne!(nodes, json!([]), "{told:?}");
-            if told.header("x-causeway-datacenter") != Some("dc1") {
-                return (nodes, told.header("x-causeway-datacenter").map(str::to_owned));
+            let response = http::request(port, "GET", &path, b"");
+            let nodes = response.json().unwrap();
+            assert_ne!(nodes, json!([]), "{response:?}");
+            if response.header("x-causeway-datacenter") != Some("dc1") {
+                return (nodes, response.header("x-causeway-datacenter").map(str::to_owned));
             }
-            index = told.index();
+            index = response.index();
         }
     });
     set(here, "fail");
@@ -200,8 +203,8 @@ fn plain_names_fall_over_and_come_back() {
         let text = refused.text();
         if refused.code == 500 && text.contains("primary datacenter \"dc1\"") { Ok(()) } else { Err(text) }
     });
-    let kept = there.try_cli(&["config", "list", "-kind", "service-resolver"]);
-    assert_eq!(kept, (true, "web\n".to_owned()));
+    let listing = there.try_cli(&["config", "list", "-kind", "service-resolver"]);
+    assert_eq!(listing, (true, "web\n".to_owned()));
     // The local instance fails while the other datacenter is unreachable: its last known instances are used.
     set(there, "fail");
     answers(there, "web.service.consul.", &[81]);
@@ -264,7 +267,8 @@ fn only_imported_datacenters_answer_for_a_service() {
     set_imports(&federation, json!([{"from": "dc2", "services": ["other"]}]));
     federation.nodes.iter_mut().for_each(Node::start);
     federation.settle();
-    let (here, there) = (federation.agent("dc1"), federation.agent("dc2"));
+    let here = federation.agent("dc1");
+    let there = federation.agent("dc2");
     register(there, 82);
     let entry = r#"{"Kind":"service-resolver","Name":"web","Failover":{"*":{"Nearest":true}}}"#;
     here.put("/v1/config", entry).ok().unwrap();

@@ -1,5 +1,5 @@
 //! Failure detection among thirty real agents: no false failure while all run; a killed agent is marked as failed by all others and removed
-//! from DNS. The row `failure` of `benches/site` measures the time, `client-agent/gossip/src/simulation/crowd.rs` simulates larger pools.
+//! from DNS. The row `failure` of `benches/site` measures the time, and the simulation of gossip has larger pools.
 //!
 //! ```text
 //! MINUTES=60 cargo test -p causeway --test cluster -- thirty --nocapture      an hour without a false failure; short in `cargo test`
@@ -22,9 +22,11 @@ fn listed(at: &Node, name: &str) -> Option<u64> {
 
 /// Log lines about failures, on all nodes.
 fn accused(federation: &Federation) -> Vec<String> {
-    let says = |line: &&str| line.contains("member failed") || line.contains("false report that this node failed");
-    let of =
-        |node: &Node| node.log().lines().filter(says).map(|line| format!("{}: {line}", node.name)).collect::<Vec<_>>();
+    let is_failure =
+        |line: &&str| line.contains("member failed") || line.contains("false report that this node failed");
+    let of = |node: &Node| {
+        node.log().lines().filter(is_failure).map(|line| format!("{}: {line}", node.name)).collect::<Vec<_>>()
+    };
     federation.nodes.iter().flat_map(of).collect()
 }
 
@@ -59,20 +61,21 @@ fn none_is_taken_for_dead_and_a_death_is_known_by_all_and_out_of_dns() {
     }
 
     let minutes = std::env::var("MINUTES").ok().and_then(|text| text.parse::<u64>().ok());
-    let (began, length) = (Instant::now(), minutes.map_or(Duration::from_secs(5), |n| Duration::from_secs(60 * n)));
+    let began = Instant::now();
+    let length = minutes.map_or(Duration::from_secs(5), |n| Duration::from_secs(60 * n));
     // Reports from the time of joining do not count.
     let before = accused(&federation).len();
-    let mut told = before;
+    let mut reports = before;
     while began.elapsed() < length {
         let wrong = accused(&federation);
-        for line in wrong.iter().skip(told) {
+        for line in wrong.iter().skip(reports) {
             println!("after {:?}: {line}", began.elapsed());
         }
-        told = wrong.len().max(told);
+        reports = wrong.len().max(reports);
         harness::beat(Instant::now() + Duration::from_secs(1));
     }
-    println!("{NODES} agents for {length:?}: {} words about deaths, and none died", told - before);
-    assert_eq!(told, before, "who lived was taken for dead");
+    println!("{NODES} agents for {length:?}: {} words about deaths, and none died", reports - before);
+    assert_eq!(reports, before, "who lived was taken for dead");
 
     for n in 2..2 + VICTIMS {
         let name = format!("agent-{n}");
@@ -94,8 +97,8 @@ fn none_is_taken_for_dead_and_a_death_is_known_by_all_and_out_of_dns() {
     }
     // Control: the log lines that were not there above.
     wait("the failures in the logs", SOON, || match accused(&federation).len() {
-        n if n > told => Ok(()),
-        n => Err(format!("{n} lines, {told} before")),
+        n if n > reports => Ok(()),
+        n => Err(format!("{n} lines, {reports} before")),
     });
     let dead: Vec<String> = (2..2 + VICTIMS).map(|n| format!("agent-{n}")).collect();
     for node in federation.nodes.iter().filter(|n| n.child.is_some()) {

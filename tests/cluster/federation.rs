@@ -49,12 +49,12 @@ fn srv_ports(agent: &causeway_testkit::harness::Node, name: &str) -> Result<Vec<
     Ok(agent.dig(name, RecordType::SRV)?.ports())
 }
 
-fn wait_ports(what: &str, agent: &causeway_testkit::harness::Node, name: &str, wanted: &[u16], within: Duration) {
-    let mut wanted = wanted.to_vec();
-    wanted.sort_unstable();
+fn wait_ports(what: &str, agent: &causeway_testkit::harness::Node, name: &str, expected: &[u16], within: Duration) {
+    let mut expected = expected.to_vec();
+    expected.sort_unstable();
     wait(what, within, || match srv_ports(agent, name)? {
-        found if found == wanted => Ok(()),
-        found => Err(format!("{found:?} instead of {wanted:?}")),
+        found if found == expected => Ok(()),
+        found => Err(format!("{found:?} instead of {expected:?}")),
     });
 }
 
@@ -62,7 +62,9 @@ fn wait_ports(what: &str, agent: &causeway_testkit::harness::Node, name: &str, w
 #[test]
 fn answers_across_datacenters_follow_health() {
     let mut federation = Federation::start("answers", 2, 1);
-    let (one, two, here) = (Backend::start(), Backend::start(), Backend::start());
+    let one = Backend::start();
+    let two = Backend::start();
+    let here = Backend::start();
     one.register(federation.agent("dc2"), "web-1", "web");
     two.register(federation.agent("dc2"), "web-2", "web");
     here.register(federation.agent("dc1"), "web-1", "web");
@@ -196,10 +198,10 @@ fn a_gateway_comes_back_by_itself() {
 
 /// A datacenter as a gateway sees it: its state and its number of gateways.
 fn seen(federation: &Federation, by: &str, datacenter: &str) -> Result<(String, usize), String> {
-    let sites = federation.node(by).get("/v1/federation/sites").json()?;
-    let site = sites.as_array().into_iter().flatten().find(|site| site["Datacenter"] == datacenter);
-    let site = site.ok_or_else(|| format!("no {datacenter} in {sites}"))?;
-    Ok((site["State"].as_str().unwrap_or_default().to_owned(), site["Gateways"].as_array().map_or(0, Vec::len)))
+    let datacenters = federation.node(by).get("/v1/federation/sites").json()?;
+    let dc = datacenters.as_array().into_iter().flatten().find(|dc| dc["Datacenter"] == datacenter);
+    let dc = dc.ok_or_else(|| format!("no {datacenter} in {datacenters}"))?;
+    Ok((dc["State"].as_str().unwrap_or_default().to_owned(), dc["Gateways"].as_array().map_or(0, Vec::len)))
 }
 
 /// With the default of `leave_on_terminate`: an upgrade of the only gateway must not remove its datacenter.
@@ -263,14 +265,14 @@ fn the_record_of_a_gateway_that_is_gone_is_removed() {
     });
     federation.nodes.iter_mut().for_each(Node::start);
     federation.settle();
-    let known = |federation: &Federation, wanted: &[&str]| {
+    let known = |federation: &Federation, expected: &[&str]| {
         wait("dc2 to know the gateways", SOON, || {
-            let sites = federation.node("dc2-gateway").get("/v1/federation/sites").ok()?.json()?;
-            let dc1 = sites.as_array().into_iter().flatten().find(|site| site["Datacenter"] == "dc1");
-            let gateways = dc1.map_or(&Value::Null, |site| &site["Gateways"]).as_array().into_iter().flatten();
+            let datacenters = federation.node("dc2-gateway").get("/v1/federation/sites").ok()?.json()?;
+            let dc1 = datacenters.as_array().into_iter().flatten().find(|dc| dc["Datacenter"] == "dc1");
+            let gateways = dc1.map_or(&Value::Null, |dc| &dc["Gateways"]).as_array().into_iter().flatten();
             let mut names: Vec<_> = gateways.filter_map(|gateway| gateway["Name"].as_str()).collect();
             names.sort_unstable();
-            if names == wanted { Ok(()) } else { Err(format!("{names:?}")) }
+            if names == expected { Ok(()) } else { Err(format!("{names:?}")) }
         });
     };
     known(&federation, &["dc1-gateway", "dc1-gateway-2"]);
@@ -278,18 +280,18 @@ fn the_record_of_a_gateway_that_is_gone_is_removed() {
     let remove = |federation: &Federation, name: &str| {
         let addr = format!("-http-addr=127.0.0.1:{}", federation.node("dc1-gateway").http);
         let command = Command::new(causeway()).args(["federation", "gateway", "remove", &addr, name]).output().unwrap();
-        let said = String::from_utf8(command.stdout).unwrap() + &String::from_utf8(command.stderr).unwrap();
-        (command.status.success(), said)
+        let output = String::from_utf8(command.stdout).unwrap() + &String::from_utf8(command.stderr).unwrap();
+        (command.status.success(), output)
     };
-    let (done, said) = remove(&federation, "dc1-gateway-2");
-    assert!(!done && said.contains("the gateway dc1-gateway-2 is alive: stop it first"), "{said}");
+    let (done, output) = remove(&federation, "dc1-gateway-2");
+    assert!(!done && output.contains("the gateway dc1-gateway-2 is alive: stop it first"), "{output}");
     let unknown = federation.node("dc1-gateway").put("/v1/federation/gateway/remove/dc1-gateway-3", "");
     assert_eq!((unknown.code, unknown.text().contains("gateway dc1-gateway-3")), (404, true), "{}", unknown.text());
 
     federation.node_mut("dc1-gateway-2").kill();
     wait("its death to be known, and its record to be removed", SOON, || {
-        let (done, said) = remove(&federation, "dc1-gateway-2");
-        if done { Ok(()) } else { Err(said) }
+        let (done, output) = remove(&federation, "dc1-gateway-2");
+        if done { Ok(()) } else { Err(output) }
     });
     known(&federation, &["dc1-gateway"]);
 }
@@ -305,7 +307,9 @@ fn no_acknowledged_write_is_lost() {
         .iter()
         .enumerate()
         .map(|(w, port)| {
-            let (stop, acknowledged, port) = (stop.clone(), acknowledged.clone(), *port);
+            let stop = stop.clone();
+            let acknowledged = acknowledged.clone();
+            let port = *port;
             std::thread::spawn(move || {
                 let mut done = Vec::new();
                 let mut i = 0u64;

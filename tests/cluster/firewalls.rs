@@ -60,8 +60,10 @@ impl Load {
         let answered = Arc::<AtomicUsize>::default();
         let begun = Instant::now();
         let clients = (0..Self::CLIENTS).zip(from.iter().cycle()).map(|(client, (port, dc))| {
-            let (stop, answered) = (Arc::clone(&stop), Arc::clone(&answered));
-            let (port, path) = (*port, format!("/v1/kv/load?raw&dc={dc}"));
+            let stop = Arc::clone(&stop);
+            let answered = Arc::clone(&answered);
+            let port = *port;
+            let path = format!("/v1/kv/load?raw&dc={dc}");
             std::thread::spawn(move || {
                 let mut failed = Vec::new();
                 let mut due = begun + every * client;
@@ -85,10 +87,10 @@ impl Load {
     /// Waits until as many more reads are answered as are sent in this time.
     fn goes_on_for(&self, time: Duration) {
         let more = usize::try_from(time.as_millis() / self.every.as_millis()).unwrap();
-        let wanted = self.answered.load(Ordering::SeqCst) + more;
+        let expected = self.answered.load(Ordering::SeqCst) + more;
         wait("answers", SOON, || match self.answered.load(Ordering::SeqCst) {
-            n if n >= wanted => Ok(()),
-            n => Err(format!("{n} of {wanted}")),
+            n if n >= expected => Ok(()),
+            n => Err(format!("{n} of {expected}")),
         });
     }
 
@@ -106,7 +108,8 @@ impl Load {
 fn an_outbound_only_datacenter_joins_and_stays_linked() {
     let mut federation = Federation::prepare("outbound", 2, 1);
     federation.wait_for_servers();
-    let (runtime, dir) = (runtime(), federation.dir.0.clone());
+    let runtime = runtime();
+    let dir = federation.dir.0.clone();
     let wan = before(&runtime, federation.node("dc1-gateway"));
     let certs = dir.join("certs");
     federation.node("dc1-gateway").edit_config(|config| {
@@ -143,7 +146,8 @@ fn an_outbound_only_datacenter_joins_and_stays_linked() {
     let gateway = federation.node_mut("dc2-gateway");
     let only_out = json!({"gateway": {"lan_port": gateway.lan, "listen": "none"}, "limits": limits});
     gateway.start_joined(&out.join("gateway.json"), serf, &only_out);
-    let (here, there) = (federation.agent("dc1"), federation.node("dc2-server-1"));
+    let here = federation.agent("dc1");
+    let there = federation.node("dc2-server-1");
     let answers = |node: &Node, dc: &str| {
         let answer = node.get(&format!("/v1/kv/load?raw&dc={dc}"));
         if answer.text() == "there" { Ok(()) } else { Err(format!("{} {}", answer.code, answer.text())) }

@@ -14,10 +14,10 @@ use hickory_proto::rr::rdata::opt::{EdnsCode, EdnsOption};
 use serde_json::{Value, json};
 
 /// Allowed growth of the process's memory during a flood.
-const MORE_KIB: u64 = 64 << 10;
+const MAX_GROWTH_KIB: u64 = 64 << 10;
 
 fn light(what: &str, seen: &FloodImpact) {
-    assert!(seen.more_kib <= MORE_KIB, "{what}: {} KiB more than before", seen.more_kib);
+    assert!(seen.more_kib <= MAX_GROWTH_KIB, "{what}: {} KiB more than before", seen.more_kib);
 }
 
 #[test]
@@ -27,9 +27,9 @@ fn floods_of_http2_frames_end_their_connection_and_nothing_else() {
     for (what, flood) in
         [("rapid reset", rapid_reset as Flood), ("CONTINUATION", endless_headers), ("empty frames", empty_frames)]
     {
-        let (held, seen) = during(&target, || flood(&target));
+        let (connections, seen) = during(&target, || flood(&target));
         light(what, &seen);
-        drop(held);
+        drop(connections);
         target.answers();
     }
     target.stands(64);
@@ -38,14 +38,14 @@ fn floods_of_http2_frames_end_their_connection_and_nothing_else() {
 #[test]
 fn thousands_of_idle_and_slow_connections_leave_room_for_others() {
     let mut target = Target::start_with("flood-idle", &json!({}));
-    let (held, seen) = during(&target, || {
-        let held = idle_connections(&target, 4000);
+    let (connections, seen) = during(&target, || {
+        let connections = idle_connections(&target, 4000);
         // The limits do not apply to local clients.
         target.answers();
-        held
+        connections
     });
     light("idle and slow connections", &seen);
-    drop(held);
+    drop(connections);
     target.stands(64);
 }
 
@@ -57,34 +57,35 @@ fn a_storm_of_handshakes_passes() {
         let node = federation.node(name);
         let before = resident_kib(node);
         let port = if node.wan != 0 && name.ends_with("gateway") { node.wan } else { node.rpc };
-        let (mut most, mut begun) = (0, 0);
-        let mut held = Vec::new();
+        let mut max = 0;
+        let mut begun = 0;
+        let mut connections = Vec::new();
         for n in 0..2000_usize {
             let ip = Ipv4Addr::new(127, 0, 2, 1 + u8::try_from(n % 50).unwrap());
             let Some(mut stream) = from(ip, port) else { continue };
             if stream.write_all(&hello).is_ok() {
                 begun += 1;
             }
-            held.push(stream);
+            connections.push(stream);
             // Most connections are closed before the server answers, some wait.
-            if held.len() > 200 {
-                held.drain(..150);
+            if connections.len() > 200 {
+                connections.drain(..150);
             }
-            most = most.max(if n % 100 == 0 { resident_kib(node) } else { 0 });
+            max = max.max(if n % 100 == 0 { resident_kib(node) } else { 0 });
         }
-        drop(held);
+        drop(connections);
         wait("the other site's answer", SOON, || {
             let answer = federation.agent("dc1").get("/v1/catalog/nodes?dc=dc2").ok()?;
             if answer.json()?.as_array().is_some_and(|nodes| !nodes.is_empty()) { Ok(()) } else { Err(answer.text()) }
         });
         wait("a write", SOON, || federation.agent("dc1").put("/v1/kv/after", "x").ok());
         wait("the process itself", SOON, || federation.node(name).get("/v1/agent/self").ok());
-        let more = most.saturating_sub(before);
-        assert!(begun > 1000 && more <= MORE_KIB, "{name}: {begun} handshakes, {more} KiB more");
+        let more = max.saturating_sub(before);
+        assert!(begun > 1000 && more <= MAX_GROWTH_KIB, "{name}: {begun} handshakes, {more} KiB more");
     }
 }
 
-fn ask(socket: &UdpSocket, question: &Message) -> (Message, usize) {
+fn query(socket: &UdpSocket, question: &Message) -> (Message, usize) {
     socket.send(&question.to_vec().unwrap()).unwrap();
     let mut buffer = [0; 65_535];
     let len = socket.recv(&mut buffer).unwrap();
@@ -120,12 +121,12 @@ fn questions_in_others_names_bring_them_next_to_nothing() {
     // Single queries: large responses are truncated to ten times the query, ANY gets no records, TCP gets everything.
     let one = victim(&target, 1);
     let large = question("web.service.consul.", RecordType::SRV, None);
-    for (asked, times) in [(&large, 10), (&question("web.service.consul.", RecordType::ANY, None), 1)] {
-        let (answer, len) = ask(&one, asked);
+    for (request, times) in [(&large, 10), (&question("web.service.consul.", RecordType::ANY, None), 1)] {
+        let (answer, len) = query(&one, request);
         assert!(answer.metadata.truncation && answer.answers.is_empty() == (times == 1), "{answer:?}");
-        assert!(len <= asked.to_vec().unwrap().len() * times, "{len} bytes");
+        assert!(len <= request.to_vec().unwrap().len() * times, "{len} bytes");
     }
-    let (small, _) = ask(&one, &question("one.node.consul.", RecordType::A, None));
+    let (small, _) = query(&one, &question("one.node.consul.", RecordType::A, None));
     assert_eq!((small.answers.len(), small.metadata.truncation), (1, false));
     let mut tcp = from(Ipv4Addr::new(127, 0, 3, 1), target.node.dns).unwrap();
     let bytes = large.to_vec().unwrap();
@@ -137,19 +138,19 @@ fn questions_in_others_names_bring_them_next_to_nothing() {
     assert_eq!(Message::from_vec(&whole).unwrap().answers.len(), 50);
 
     // A DNS cookie proves the source address: its client gets all that fits a packet.
-    let asked = question("web.service.consul.", RecordType::SRV, Some(&[3; 8]));
-    let (first, _) = ask(&one, &asked);
+    let request = question("web.service.consul.", RecordType::SRV, Some(&[3; 8]));
+    let (first, _) = query(&one, &request);
     let cookie = match first.edns.as_ref().and_then(|edns| edns.option(EdnsCode::Cookie)) {
         Some(EdnsOption::Unknown(_, cookie)) if first.metadata.truncation => cookie.clone(),
         other => panic!("no cookie: {other:?} {first:?}"),
     };
     assert_eq!((cookie.len(), &cookie[..8]), (24, &[3; 8][..]));
     let known = question("web.service.consul.", RecordType::SRV, Some(&cookie));
-    let (answer, len) = ask(&one, &known);
+    let (answer, len) = query(&one, &known);
     assert!(answer.answers.len() > 5 && len <= 1232, "{} answers, {len} bytes", answer.answers.len());
-    let (stolen, len) = ask(&victim(&target, 2), &known);
-    let most = known.to_vec().unwrap().len() * 10 + 28;
-    assert!(len <= most && stolen.metadata.truncation, "of another address it is none: {len} bytes");
+    let (stolen, len) = query(&victim(&target, 2), &known);
+    let max = known.to_vec().unwrap().len() * 10 + 28;
+    assert!(len <= max && stolen.metadata.truncation, "of another address it is none: {len} bytes");
 
     target.resident_kib = resident_kib(&target.node);
     // A server that is short of processor time reads only a part of a flood: the system drops the rest.
@@ -158,8 +159,8 @@ fn questions_in_others_names_bring_them_next_to_nothing() {
         light("spoofed DNS", &seen);
         assert!(flood.bytes_out <= flood.bytes_in * 2, "{flood:?}");
         // The rate limit is 200 a second for each network, with a burst of one second at either end.
-        let most = 200 * (usize::try_from(flood.time.as_secs()).unwrap() + 2);
-        assert!(flood.questions > 2000 && flood.whole <= most, "{most} whole answers may be: {flood:?}");
+        let max = 200 * (usize::try_from(flood.time.as_secs()).unwrap() + 2);
+        assert!(flood.questions > 2000 && flood.whole <= max, "{max} whole answers may be: {flood:?}");
         let limited = metric(&target, "causeway_dns_udp_limited_total");
         if limited > 1000.0 { Ok(()) } else { Err(format!("{limited} of {flood:?}")) }
     });

@@ -18,9 +18,9 @@ fn member(at: &Node, name: &str) -> Result<Option<(u64, u64)>, String> {
     }
 }
 
-fn sees(at: &Node, name: &str, wanted: Option<(u64, u64)>) {
-    wait(&format!("{} to list {name} as {wanted:?}", at.name), SOON, || match member(at, name)? {
-        found if found == wanted => Ok(()),
+fn sees(at: &Node, name: &str, expected: Option<(u64, u64)>) {
+    wait(&format!("{} to list {name} as {expected:?}", at.name), SOON, || match member(at, name)? {
+        found if found == expected => Ok(()),
         found => Err(format!("{found:?}")),
     });
 }
@@ -51,8 +51,8 @@ fn a_name_has_one_owner() {
     second.start();
     wait("the newcomer to be told", SOON, || {
         let log = second.log();
-        let wanted = format!("node name dc1-agent is already used by 127.0.0.1:{port}");
-        if log.contains(&wanted) { Ok(()) } else { Err(log.lines().last().unwrap_or_default().to_owned()) }
+        let expected = format!("node name dc1-agent is already used by 127.0.0.1:{port}");
+        if log.contains(&expected) { Ok(()) } else { Err(log.lines().last().unwrap_or_default().to_owned()) }
     });
     sees(server, "dc1-agent", Some((port, 1)));
     sees(owner, "dc1-agent", Some((port, 1)));
@@ -65,8 +65,8 @@ fn a_name_has_one_owner() {
     thief.start();
     wait("the thief to be told", SOON, || {
         let log = thief.log();
-        let wanted = format!("Member 'thief' has conflicting node ID '{id}' with member 'dc1-agent'");
-        if log.contains(&wanted) { Ok(()) } else { Err(log.lines().last().unwrap_or_default().to_owned()) }
+        let expected = format!("Member 'thief' has conflicting node ID '{id}' with member 'dc1-agent'");
+        if log.contains(&expected) { Ok(()) } else { Err(log.lines().last().unwrap_or_default().to_owned()) }
     });
     for node in [server, owner] {
         sees(node, "thief", None);
@@ -105,8 +105,8 @@ fn who_moves_is_found_and_who_is_dead_goes() {
     let server = federation.node("dc1-server-1");
     assert_eq!(run(server, "force-leave guest"), (true, String::new()));
     sees(server, "guest", Some((guest.serf.into(), 1)));
-    let (done, said) = run(server, "force-leave nobody");
-    assert!(!done && said.contains("No node found with name 'nobody'"), "{said}");
+    let (done, output) = run(server, "force-leave nobody");
+    assert!(!done && output.contains("No node found with name 'nobody'"), "{output}");
     guest.kill();
     sees(server, "guest", Some((guest.serf.into(), 4)));
     assert_eq!(run(server, "force-leave -prune guest"), (true, String::new()));

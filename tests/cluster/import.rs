@@ -155,26 +155,26 @@ fn there_and_back(name: &str, consul: Option<&str>) {
     let index = |at: &Datacenter| at.read("/v1/kv/app/000")[0]["ModifyIndex"].clone();
     let before = index(&from);
 
-    let (code, said) = ours.import("-diff -from", &from);
-    assert!(code == Some(2) && said.contains("+ keys: app/042\n") && !said.contains(SECRET), "{code:?} {said}");
-    let (code, said) = ours.import("-from", &from);
-    assert_eq!(code, Some(0), "{said}");
+    let (code, output) = ours.import("-diff -from", &from);
+    assert!(code == Some(2) && output.contains("+ keys: app/042\n") && !output.contains(SECRET), "{code:?} {output}");
+    let (code, output) = ours.import("-from", &from);
+    assert_eq!(code, Some(0), "{output}");
     is_filled(&ours);
     let nodes = ours.read("/v1/catalog/nodes");
     assert!(nodes.as_array().unwrap().iter().all(|node| node["Node"] != "far"), "{nodes}");
-    let (code, said) = ours.import("-from", &from);
-    let keys = said.lines().find(|line| line.starts_with("keys")).unwrap().split_whitespace().collect::<Vec<_>>();
-    assert_eq!((code, keys), (Some(0), vec!["keys", "102", "0", "0", "0", "0"]), "{said}");
+    let (code, output) = ours.import("-from", &from);
+    let keys = output.lines().find(|line| line.starts_with("keys")).unwrap().split_whitespace().collect::<Vec<_>>();
+    assert_eq!((code, keys), (Some(0), vec!["keys", "102", "0", "0", "0", "0"]), "{output}");
     assert_eq!(index(&from), before, "the source was written to");
-    let (code, said) = ours.import("-diff -from", &from);
-    assert_eq!(code, Some(0), "{said}");
+    let (code, output) = ours.import("-diff -from", &from);
+    assert_eq!(code, Some(0), "{output}");
 
     // A token that does not see everything must not make the rest look deleted.
     let rules = r#"acl = "write" operator = "read" agent_prefix "" { policy = "read" } key_prefix "app/00" { policy = "read" }"#;
     from.write("PUT", "/v1/acl/policy", &json!({"Name": "part", "Rules": rules}));
     from.write("PUT", "/v1/acl/token", &json!({"SecretID": PARTIAL, "Policies": [{"Name": "part"}]}));
-    let (code, said) = ours.import_as("-delete -from", &from, PARTIAL);
-    assert!(code == Some(1) && said.contains("read access to every key"), "{code:?} {said}");
+    let (code, output) = ours.import_as("-delete -from", &from, PARTIAL);
+    assert!(code == Some(1) && output.contains("read access to every key"), "{code:?} {output}");
     is_filled(&ours);
 
     if consul.is_some() {
@@ -182,13 +182,13 @@ fn there_and_back(name: &str, consul: Option<&str>) {
         from.write("PUT", "/v1/acl/create", &json!({"ID": LEGACY, "Name": "old", "Type": "client", "Rules": rules}));
         from.write("PUT", "/v1/acl/token", &json!({"Description": "expires", "ExpirationTTL": "1h"}));
         wait("the legacy token to be imported", SOON, || {
-            let (_, said) = ours.import("-from", &from);
-            ours.node.request("GET", "/v1/kv/app/042", LEGACY, "").ok().map_err(|error| format!("{error}: {said}"))
+            let (_, output) = ours.import("-from", &from);
+            ours.node.request("GET", "/v1/kv/app/042", LEGACY, "").ok().map_err(|error| format!("{error}: {output}"))
         });
         assert_eq!(ours.node.request("GET", "/v1/kv/app/050", LEGACY, "").code, 403);
         for direction in ["-diff -from", "-diff -to"] {
-            let (_, said) = ours.import(direction, &from);
-            assert!(!said.contains("~ ") && !said.contains("! "), "{direction}: {said}");
+            let (_, output) = ours.import(direction, &from);
+            assert!(!output.contains("~ ") && !output.contains("! "), "{direction}: {output}");
         }
     }
 
@@ -196,26 +196,26 @@ fn there_and_back(name: &str, consul: Option<&str>) {
     from.write("PUT", "/v1/kv/app/000", &json!("newer"));
     from.write("DELETE", "/v1/kv/app/001", &json!(""));
     from.write("PUT", "/v1/catalog/deregister", &json!({"Node": "legacy", "CheckID": "up"}));
-    let (code, said) = ours.import("-delete -from", &from);
-    assert_eq!(code, Some(0), "{said}");
+    let (code, output) = ours.import("-delete -from", &from);
+    assert_eq!(code, Some(0), "{output}");
     assert_eq!(ours.read("/v1/kv/app/000")[0]["Value"], "bmV3ZXI=");
     assert_eq!(ours.node.request("GET", "/v1/kv/app/001", &ours.token, "").code, 404);
     assert_eq!(ours.read("/v1/health/node/legacy"), json!([]));
-    for kept in [ours.token.as_str(), SHARED] {
-        assert_eq!(ours.node.request("GET", "/v1/acl/token/self", kept, "").code, 200, "its own tokens stay");
+    for secret in [ours.token.as_str(), SHARED] {
+        assert_eq!(ours.node.request("GET", "/v1/acl/token/self", secret, "").code, 200, "its own tokens stay");
     }
 
     from.write("PUT", "/v1/kv/app/001?flags=1", &json!("value 1"));
-    let (code, said) = ours.import("-from", &from);
-    assert_eq!(code, Some(0), "{said}");
-    let (code, said) = ours.import("-to", &back);
-    assert_eq!(code, Some(0), "{said}");
+    let (code, output) = ours.import("-from", &from);
+    assert_eq!(code, Some(0), "{output}");
+    let (code, output) = ours.import("-to", &back);
+    assert_eq!(code, Some(0), "{output}");
     is_filled(&back);
     assert!(ours.read("/v1/kv/causeway/import/?keys").as_array().is_some_and(|keys| !keys.is_empty()));
     if consul.is_none() {
         let hall = back.read("/v1/catalog/node/hall");
-        let said = (&hall["Node"]["Locality"]["Region"], &hall["Services"]["mail"]["Ports"][0]["Port"]);
-        assert_eq!(said, (&json!("eu"), &json!(25)), "{hall}");
+        let output = (&hall["Node"]["Locality"]["Region"], &hall["Services"]["mail"]["Ports"][0]["Port"]);
+        assert_eq!(output, (&json!("eu"), &json!(25)), "{hall}");
     }
 }
 
@@ -235,7 +235,8 @@ fn consul_is_copied_until_the_switch_and_back() {
 #[test]
 fn what_other_datacenters_may_use_is_not_deleted() {
     let mut federation = Federation::start("import-shared", 2, 1);
-    let (here, there) = (federation.node("dc1-server-1"), federation.node("dc2-server-1"));
+    let here = federation.node("dc1-server-1");
+    let there = federation.node("dc2-server-1");
     wait("both datacenters", SOON, || {
         let known = here.get("/v1/catalog/datacenters").json()?;
         if known == json!(["dc1", "dc2"]) { Ok(()) } else { Err(known.to_string()) }
@@ -244,7 +245,8 @@ fn what_other_datacenters_may_use_is_not_deleted() {
     assert_eq!(here.put("/v1/config", r#"{"Kind": "service-resolver", "Name": "web"}"#).code, 200);
     // A kind that Consul 1.8 does not have.
     assert_eq!(there.put("/v1/config", r#"{"Kind": "service-intentions", "Name": "web"}"#).code, 200);
-    let (from, to) = (format!("http://127.0.0.1:{}", there.http), format!("127.0.0.1:{}", here.http));
+    let from = format!("http://127.0.0.1:{}", there.http);
+    let to = format!("127.0.0.1:{}", here.http);
     let import = || {
         let args = ["import", "-delete", "-overwrite", "-overwrite-shared", "-from", &from];
         Command::new(causeway()).args(args).env("CONSUL_HTTP_ADDR", &to).output().unwrap()

@@ -56,8 +56,7 @@ fn first_site_with(name: &str, more: &Value, root: &str) -> Federation {
     federation.configure(|_| more.clone());
     let certs = federation.dir.0.join("certs");
     let gateway = Node::new("dc1-gateway", "dc1", Part::Gateway, &federation.dir.0);
-    let base = federation.agent("dc1").config();
-    let mut config = base;
+    let mut config = federation.agent("dc1").config();
     config["node_name"] = json!(gateway.name);
     config["data_dir"] = json!(gateway.dir.join("data"));
     config["cert_file"] = json!(certs.join("dc1-gateway-consul-0.pem"));
@@ -113,7 +112,7 @@ fn a_datacenter_joins_a_federation_that_denies() {
     let outcome = join(&text, &out, &[]);
     assert!(outcome.status.success(), "{}", printed(&outcome));
 
-    // The folder is complete. Only what separates parallel tests is added.
+    // The directory is complete. Only what separates parallel tests is added.
     let mut server = Node::new("dc2-server", "dc2", Part::Server, &dir);
     let more = json!({ "ports": { "https": -1 }, "gateway": { "lan_port": server.lan } });
     server.start_joined(&out.join("dc2/server.json"), server.serf, &more);
@@ -144,21 +143,23 @@ fn a_datacenter_joins_a_federation_that_denies() {
         printed(&out)
     };
     assert_eq!(made(gateway, "dc2-"), 3);
-    let told = change(gateway, &[]);
-    assert!(told.contains("Deleted 3 ACL tokens") && made(gateway, "dc2-") == 0, "{told}");
-    let told = change(gateway, &["-undo", "-old-certificates"]);
-    assert!(told.contains("\"replication\": ") && made(gateway, "dc2-") == 3, "{told}");
+    let response = change(gateway, &[]);
+    assert!(response.contains("Deleted 3 ACL tokens") && made(gateway, "dc2-") == 0, "{response}");
+    let response = change(gateway, &["-undo", "-old-certificates"]);
+    assert!(response.contains("\"replication\": ") && made(gateway, "dc2-") == 3, "{response}");
 
     // A gateway without the CA key removes a datacenter for itself only. Elsewhere dc2 is still a member and needs its tokens.
     let gateway = federation.node_mut("dc1-gateway");
     gateway.kill();
-    gateway.edit_config(|config| config["gateway"].as_object_mut().unwrap().remove("ca_key_file"));
+    gateway.edit_config(|config| {
+        config["gateway"].as_object_mut().unwrap().remove("ca_key_file");
+    });
     gateway.start();
     let gateway = federation.node("dc1-gateway");
     gateway.serves(root);
     for flags in [&[] as &[&str], &["-undo"]] {
-        let told = change(gateway, flags);
-        assert!(told.contains("at this gateway alone") && made(gateway, "dc2-") == 3, "{told}");
+        let response = change(gateway, flags);
+        assert!(response.contains("at this gateway alone") && made(gateway, "dc2-") == 3, "{response}");
     }
 }
 
@@ -197,7 +198,8 @@ fn a_datacenter_joins_with_one_command() {
     federation.nodes.push(gateway);
     let joined = out;
 
-    let (here, there) = (federation.agent("dc1"), federation.node("dc2-gateway"));
+    let here = federation.agent("dc1");
+    let there = federation.node("dc2-gateway");
     wait("dc1 to answer for dc2", SOON, || {
         let nodes = here.get("/v1/catalog/nodes?dc=dc2").ok()?.json()?;
         if nodes.as_array().is_some_and(|n| n.len() == 2) { Ok(()) } else { Err(nodes.to_string()) }
@@ -215,13 +217,13 @@ fn a_datacenter_joins_with_one_command() {
     wait("dc2 to be shown as linked", SOON, || {
         let listed = printed(&run_cli(&["federation", "list", &addr1]));
         let shown = run_cli(&["federation", "status", "-format=json", &addr1]);
-        let sites: Value = serde_json::from_slice(&shown.stdout).map_err(|_| printed(&shown))?;
+        let datacenters: Value = serde_json::from_slice(&shown.stdout).map_err(|_| printed(&shown))?;
         let reason = printed(&run_cli(&["federation", "why", "dc2", &addr1]));
-        let linked = |site: &Value| site["Datacenter"] == "dc2" && site["State"] == "linked";
+        let linked = |dc: &Value| dc["Datacenter"] == "dc2" && dc["State"] == "linked";
         let all = listed.lines().any(|l| l.starts_with("dc2") && l.contains("linked"))
-            && sites.as_array().is_some_and(|all| all.iter().any(linked))
+            && datacenters.as_array().is_some_and(|all| all.iter().any(linked))
             && reason.contains("dc2 is reached by");
-        if all { Ok(()) } else { Err(format!("{listed}\n{sites}\n{reason}")) }
+        if all { Ok(()) } else { Err(format!("{listed}\n{datacenters}\n{reason}")) }
     });
     let addr2 = addr(federation.node("dc2-gateway"));
     let examined = |at: &str, datacenter: &str, checks: &[&str]| {
@@ -294,16 +296,16 @@ fn a_datacenter_joins_with_one_command() {
         printed(&undone)
     );
     wait("dc2 to be told that its certificates are too old", SOON, || {
-        let told = printed(&run_cli(&["federation", "status", &addr2]));
-        if told.contains("before dc2 was readmitted") { Ok(()) } else { Err(told) }
+        let response = printed(&run_cli(&["federation", "status", &addr2]));
+        if response.contains("before dc2 was readmitted") { Ok(()) } else { Err(response) }
     });
     gone(&federation);
     // New certificates are written to the files in use, and loaded there.
     let text = token(federation.node("dc1-gateway"), "dc2", &["-renew"]);
     let outcome = join(&text, &joined, &[]);
-    let told = printed(&outcome);
+    let response = printed(&outcome);
     let file = joined.join("gateway.pem").display().to_string();
-    assert!(outcome.status.success() && told.contains(&file) && !told.contains("-config-dir"), "{told}");
+    assert!(outcome.status.success() && response.contains(&file) && !response.contains("-config-dir"), "{response}");
     wait("dc2 to be back", SOON, || federation.agent("dc1").get("/v1/catalog/nodes?dc=dc2").ok().map(|_| ()));
     let old = run_cli(&["federation", "remove", "-undo", "-old-certificates", "dc2", &addr1]);
     assert!(old.status.success() && printed(&old).contains("old certificates are accepted again"), "{}", printed(&old));
@@ -316,56 +318,59 @@ fn a_datacenter_joins_with_one_command() {
 #[cfg(target_os = "linux")]
 #[test]
 fn a_datacenter_gets_another_gateway_and_new_certificates() {
-    use crate::rotate::Site;
+    use crate::rotate::Datacenter;
     use crate::secure_setup::{Running, ip};
 
-    let (server, gateway) = (ip(51), ip(52));
-    let site = Site::start("join-more", &format!("causeway federation create dc1={server}:8443"));
+    let server = ip(51);
+    let gateway = ip(52);
+    let dc = Datacenter::start("join-more", &format!("causeway federation create dc1={server}:8443"));
     let token = |of: &str| {
-        let made = site.run(&format!("causeway federation token create {of}"));
+        let made = dc.run(&format!("causeway federation token create {of}"));
         made.lines().find(|line| line.starts_with("causeway1.")).unwrap_or_else(|| panic!("{made}")).to_owned()
     };
-    let unknown = site.cli("causeway federation token create -renew dc11").unwrap_err();
+    let unknown = dc.cli("causeway federation token create -renew dc11").unwrap_err();
     assert!(unknown.contains("unknown datacenter dc11; did you mean dc1? Known: dc1."), "{unknown}");
 
     let join = format!("causeway federation join -out new -listen {gateway}:8443 {}", token("-gateway dc1"));
-    let told = site.cli(&join).unwrap_err();
-    assert!(told.contains("repeat the command with -settings agent. The token was not used"), "{told}");
-    let told = site.run(&format!("{join} -settings dc1/agent"));
-    let new = site.dir.0.join("new");
-    assert!(told.contains(&format!("causeway agent -config-dir {}/dc1\n", new.display())), "{told}");
+    let response = dc.cli(&join).unwrap_err();
+    assert!(response.contains("repeat the command with -settings agent. The token was not used"), "{response}");
+    let response = dc.run(&format!("{join} -settings dc1/agent"));
+    let new = dc.dir.0.join("new");
+    assert!(response.contains(&format!("causeway agent -config-dir {}/dc1\n", new.display())), "{response}");
     let start = format!("causeway agent -config-dir dc1 -node gate-2 -bind {gateway} -client {gateway}");
-    let gate = Running::start(&site.bin, &new, &start);
+    let gate = Running::start(&dc.bin, &new, &start);
     for (line, words) in [("causeway catalog nodes", "gate-2"), ("causeway federation list", "gate-2")] {
-        wait(line, SOON, || match site.cli(line) {
+        wait(line, SOON, || match dc.cli(line) {
             Ok(text) if text.contains(words) => Ok(()),
             other => Err(format!("{other:?}\n{}", gate.log())),
         });
     }
-    let peers = site.run("causeway operator raft list-peers");
+    let peers = dc.run("causeway operator raft list-peers");
     assert_eq!(peers.lines().count(), 2, "a title, and the server that there was: {peers}");
 
-    let certificate = site.dir.0.join("dc1/dc1-server-consul-0.pem");
+    let certificate = dc.dir.0.join("dc1/dc1-server-consul-0.pem");
     let old = fs::read(&certificate).unwrap();
-    let told = site.run(&format!("causeway federation join {}", token("-renew dc1")));
-    assert!(told.contains(&certificate.display().to_string()) && !told.contains("-config-dir"), "{told}");
+    let response = dc.run(&format!("causeway federation join {}", token("-renew dc1")));
+    assert!(response.contains(&certificate.display().to_string()) && !response.contains("-config-dir"), "{response}");
     assert_ne!(fs::read(&certificate).unwrap(), old);
-    site.run("causeway kv get hello");
+    dc.run("causeway kv get hello");
 }
 
 /// Serves one client of [`proxy`].
 #[cfg(target_os = "linux")]
-fn tunnel(mut client: TcpStream, tell: &Sender<String>, to: &str) -> std::io::Result<()> {
-    let (mut head, mut byte) = (Vec::new(), [0]);
+fn tunnel(mut client: TcpStream, sender: &Sender<String>, to: &str) -> std::io::Result<()> {
+    let mut head = Vec::new();
+    let mut byte = [0];
     while !head.ends_with(b"\r\n\r\n") {
         client.read_exact(&mut byte)?;
         head.push(byte[0]);
     }
     // The test may have ended.
-    let _ = tell.send(String::from_utf8_lossy(&head).into_owned());
+    let _ = sender.send(String::from_utf8_lossy(&head).into_owned());
     let mut server = TcpStream::connect(to)?;
     client.write_all(b"HTTP/1.1 200 OK\r\n\r\n")?;
-    let (mut from_client, mut to_server) = (client.try_clone()?, server.try_clone()?);
+    let mut from_client = client.try_clone()?;
+    let mut to_server = server.try_clone()?;
     std::thread::spawn(move || std::io::copy(&mut server, &mut client));
     std::io::copy(&mut from_client, &mut to_server)?;
     to_server.shutdown(Shutdown::Write)
@@ -375,63 +380,62 @@ fn tunnel(mut client: TcpStream, tell: &Sender<String>, to: &str) -> std::io::Re
 #[cfg(target_os = "linux")]
 fn proxy(at: &str, to: String) -> (SocketAddr, Receiver<String>) {
     let listener = TcpListener::bind((at, 0)).unwrap();
-    let (addr, (tell, requests)) = (listener.local_addr().unwrap(), mpsc::channel());
+    let (addr, (sender, requests)) = (listener.local_addr().unwrap(), mpsc::channel());
     std::thread::spawn(move || {
         while let Ok((client, _)) = listener.accept() {
-            let (tell, to) = (tell.clone(), to.clone());
-            std::thread::spawn(move || tunnel(client, &tell, &to));
+            let sender = sender.clone();
+            let to = to.clone();
+            std::thread::spawn(move || tunnel(client, &sender, &to));
         }
     });
     (addr, requests)
 }
 
-/// A datacenter of three servers that reaches the others by an HTTP proxy only. One folder serves all three machines.
+/// A datacenter of three servers that reaches the others by an HTTP proxy only. One directory serves all three machines.
 #[cfg(target_os = "linux")]
 #[test]
 fn three_servers_join_through_a_proxy() {
-    use crate::rotate::Site;
+    use crate::rotate::Datacenter;
     use crate::secure_setup::{Running, ip, shell};
 
-    let (first, hidden, servers) = (ip(61), ip(63), [64, 65, 66].map(ip));
-    let site = Site::start("join-proxy", &format!("causeway federation create dc1={first}:8443"));
+    let first = ip(61);
+    let hidden = ip(63);
+    let servers = [64, 65, 66].map(ip);
+    let dc = Datacenter::start("join-proxy", &format!("causeway federation create dc1={first}:8443"));
     let (proxy, requests) = proxy(&ip(62), format!("{first}:8443"));
     // Nothing listens at the token's address: only the proxy leads to the gateway.
-    let made = site.run(&format!("causeway federation token create -address {hidden}:8443 dc2"));
+    let made = dc.run(&format!("causeway federation token create -address {hidden}:8443 dc2"));
     let token = made.lines().find(|line| line.starts_with("causeway1.")).unwrap_or_else(|| panic!("{made}"));
     let url = format!("http://user:secret@{proxy}");
     let join = format!("causeway federation join -out new -servers {} -proxy {url} {token}", servers.join(","));
-    let told = site.cli(&join).unwrap();
-    assert!(told.contains("Joined by proxy"), "{told}");
+    let response = dc.cli(&join).unwrap();
+    assert!(response.contains("Joined by proxy"), "{response}");
     let request = requests.recv_timeout(SOON).unwrap();
     assert!(request.starts_with(&format!("CONNECT {hidden}:8443 ")), "{request}");
     assert!(request.contains("Proxy-Authorization: Basic dXNlcjpzZWNyZXQ="), "{request}");
 
-    let read = |file: &str| -> Value {
-        serde_json::from_slice(&fs::read(site.dir.0.join("new").join(file)).unwrap()).unwrap()
-    };
-    let (server, agent, gateway) = (read("dc2/server.json"), read("dc2/agent/agent.json"), read("gateway.json"));
+    let read =
+        |file: &str| -> Value { serde_json::from_slice(&fs::read(dc.dir.0.join("new").join(file)).unwrap()).unwrap() };
+    let server = read("dc2/server.json");
+    let agent = read("dc2/agent/agent.json");
+    let gateway = read("gateway.json");
     assert_eq!((&server["bootstrap_expect"], &server["retry_join"]), (&json!(3), &json!(servers)));
     assert_eq!(agent["retry_join"], json!(servers));
     assert_eq!([&server, &gateway].map(|config| &config["gateway"]["proxy"]), [&json!(url); 2]);
 
     let _running = servers.each_ref().map(|ip| {
         let name = format!("s{}", ip.rsplit('.').next().unwrap());
-        let place = site.dir.0.join(&name);
+        let place = dc.dir.0.join(&name);
         fs::create_dir(&place).unwrap();
-        assert!(shell(&site.bin, &place, "cp -r ../new/dc2 .").status().unwrap().success());
-        Running::start(
-            &site.bin,
-            &place,
-            &format!("causeway agent -config-dir dc2 -node {name} -bind {ip} -client {ip}"),
-        )
+        assert!(shell(&dc.bin, &place, "cp -r ../new/dc2 .").status().unwrap().success());
+        Running::start(&dc.bin, &place, &format!("causeway agent -config-dir dc2 -node {name} -bind {ip} -client {ip}"))
     });
     wait("a cluster of three servers", SOON, || {
-        let peers =
-            shell(&site.bin, &site.dir.0, ". new/dc2/env && causeway operator raft list-peers").output().unwrap();
+        let peers = shell(&dc.bin, &dc.dir.0, ". new/dc2/env && causeway operator raft list-peers").output().unwrap();
         let text = printed(&peers);
         if peers.status.success() && servers.iter().all(|ip| text.contains(ip)) { Ok(()) } else { Err(text) }
     });
-    site.run("causeway kv put -datacenter dc2 hello world");
+    dc.run("causeway kv put -datacenter dc2 hello world");
 }
 
 /// Tokens that are used (also after a restart), expired, altered or for another datacenter are refused, each with its own reason, and leave
@@ -475,9 +479,9 @@ fn what_a_token_does_not_do() {
     let is_token = |key: &str| key.starts_with("causeway/federation/tokens/");
     let tokens = records.filter(|record| record["Data"]["Key"].as_str().is_some_and(is_token));
     let values = tokens.filter_map(|record| record["Data"]["Value"].as_str().map(str::to_owned));
-    let kept: Vec<Vec<u8>> = values.map(|value| causeway_util::base64::decode(value).unwrap()).collect();
-    assert!(kept.iter().any(|kept| kept.windows(3).any(|w| w == b"dc2")), "{kept:?}");
-    assert!(!kept.iter().any(|kept| kept.windows(10).any(|w| text.as_bytes().windows(10).any(|t| t == w))));
+    let stored: Vec<Vec<u8>> = values.map(|value| causeway_util::base64::decode(value).unwrap()).collect();
+    assert!(stored.iter().any(|stored| stored.windows(3).any(|w| w == b"dc2")), "{stored:?}");
+    assert!(!stored.iter().any(|stored| stored.windows(10).any(|w| text.as_bytes().windows(10).any(|t| t == w))));
 
     federation.node_mut("dc1-gateway").kill();
     federation.node_mut("dc1-gateway").start();

@@ -37,10 +37,10 @@ fn counts(pairs: &[(&str, u64)]) -> BTreeMap<String, u64> {
     pairs.iter().map(|(key, count)| ((*key).to_owned(), *count)).collect()
 }
 
-/// Waits until `ask` returns `wanted`. A member that does not answer within two seconds is reported as failed; operators retry, which is idempotent.
-fn becomes<T: PartialEq + std::fmt::Debug>(what: &str, wanted: &T, ask: impl Fn() -> T) {
-    wait(what, SOON, || match ask() {
-        found if found == *wanted => Ok(()),
+/// Waits until `probe` returns `expected`. A member that does not answer within two seconds is reported as failed; operators retry, which is idempotent.
+fn becomes<T: PartialEq + std::fmt::Debug>(what: &str, expected: &T, probe: impl Fn() -> T) {
+    wait(what, SOON, || match probe() {
+        found if found == *expected => Ok(()),
         found => Err(format!("{found:?}")),
     });
 }
@@ -51,7 +51,8 @@ const EVENTS: usize = 200;
 /// Fires events and checks the member lists of all agents until stopped. Returns the number of events, and all failures.
 fn busy(ports: Vec<u16>, stop: Arc<AtomicBool>) -> std::thread::JoinHandle<(usize, Vec<String>)> {
     std::thread::spawn(move || {
-        let (mut fired, mut amiss) = (0, Vec::new());
+        let mut fired = 0;
+        let mut amiss = Vec::new();
         while !stop.load(Ordering::Relaxed) {
             let began = Instant::now();
             if fired < EVENTS {
@@ -85,7 +86,8 @@ fn keys_change_without_an_outage() {
     let ports: Vec<u16> = federation.nodes.iter().map(|n| n.http).collect();
     let agent = federation.agent("dc1");
     let config = agent.config();
-    let (old, new) = (config["encrypt"].as_str().unwrap().to_owned(), keygen());
+    let old = config["encrypt"].as_str().unwrap().to_owned();
+    let new = keygen();
     becomes("the key", &(counts(&[(&old, 3)]), counts(&[(&old, 3)]), 3), || keys(agent, PATH));
 
     // Refusals, with Consul's texts for each node.
@@ -142,9 +144,9 @@ fn keys_change_without_an_outage() {
     for port in &ports {
         wait("every event at every agent", SOON, || {
             let list = http::request(*port, "GET", "/v1/event/list", b"").json()?;
-            let heard = list.as_array().into_iter().flatten();
-            let heard = heard.filter(|e| e["Name"].as_str().is_some_and(|n| n.starts_with("during-"))).count();
-            if heard == fired { Ok(()) } else { Err(format!("{heard} of {fired}")) }
+            let received = list.as_array().into_iter().flatten();
+            let received = received.filter(|e| e["Name"].as_str().is_some_and(|n| n.starts_with("during-"))).count();
+            if received == fired { Ok(()) } else { Err(format!("{received} of {fired}")) }
         });
     }
 

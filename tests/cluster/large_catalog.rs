@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 const NODES: usize = 60;
 /// Instances on each node, each with one check.
-const EACH: usize = 50;
+const INSTANCES_PER_NODE: usize = 50;
 const SERVICES: usize = 1000;
 /// Concurrent clients of each list.
 const CLIENTS: usize = 50;
@@ -19,9 +19,9 @@ fn fill(server: &Node) {
     let txn = |ops: Vec<Value>| server.put("/v1/txn", &Value::Array(ops).to_string()).ok().unwrap();
     for n in 0..NODES {
         let node = format!("node-{n}");
-        let ids = (0..EACH).map(|i| format!("s{}", n * EACH + i));
+        let ids = (0..INSTANCES_PER_NODE).map(|i| format!("s{}", n * INSTANCES_PER_NODE + i));
         let service = |(i, id): (usize, String)| {
-            let name = format!("service-{}", (n * EACH + i) % SERVICES);
+            let name = format!("service-{}", (n * INSTANCES_PER_NODE + i) % SERVICES);
             let service = json!({"ID": id, "Service": name, "Port": 80, "Tags": ["v1", "blue"], "Meta": {"team": "a"}});
             json!({"Service": {"Verb": "set", "Node": node, "Service": service}})
         };
@@ -49,8 +49,8 @@ fn term(server: &Node) -> String {
 /// Sends all requests concurrently.
 fn at_once(node: &Node, paths: &[String]) -> Vec<Answer> {
     std::thread::scope(|scope| {
-        let asked: Vec<_> = paths.iter().map(|path| scope.spawn(move || node.get(path))).collect();
-        asked.into_iter().map(|answer| answer.join().unwrap()).collect()
+        let requests: Vec<_> = paths.iter().map(|path| scope.spawn(move || node.get(path))).collect();
+        requests.into_iter().map(|answer| answer.join().unwrap()).collect()
     })
 }
 

@@ -61,9 +61,9 @@ fn holder(binary: &Path, http: u16, flag: &str, key: &str) -> Child {
     let mut line = String::new();
     BufReader::new(child.stdout.as_mut().unwrap()).read_line(&mut line).unwrap();
     if line != "held\n" {
-        let mut said = String::new();
-        child.stderr.take().unwrap().read_to_string(&mut said).unwrap();
-        panic!("{line:?}, {:?}: {said}", child.wait());
+        let mut reported = String::new();
+        child.stderr.take().unwrap().read_to_string(&mut reported).unwrap();
+        panic!("{line:?}, {:?}: {reported}", child.wait());
     }
     child
 }
@@ -86,22 +86,23 @@ fn locks_of(all: &[PathBuf]) {
         for second in all {
             for slots in [1, 2] {
                 let flag = format!("-n={slots}");
-                let mut held: Vec<Child> = (0..slots).map(|_| holder(first, agent.http, &flag, "locks/one")).collect();
+                let mut holders: Vec<Child> =
+                    (0..slots).map(|_| holder(first, agent.http, &flag, "locks/one")).collect();
                 let late = ["lock", &flag, "-timeout=300ms", "locks/one", "echo got it"];
-                let (exit, said) = run(second, agent.http, &late, "");
-                let wanted = (1, "Shutdown triggered or timeout during lock acquisition\n");
-                assert_eq!((exit, said.as_str()), wanted, "{first:?} {second:?} {slots}");
+                let (exit, reported) = run(second, agent.http, &late, "");
+                let expected = (1, "Shutdown triggered or timeout during lock acquisition\n");
+                assert_eq!((exit, reported.as_str()), expected, "{first:?} {second:?} {slots}");
                 // A lock cannot be used as a semaphore, nor a semaphore as a lock.
                 let other = if slots == 1 { "-n=2" } else { "-n=1" };
-                let (exit, said) = run(second, agent.http, &["lock", other, "locks/one", "true"], "");
-                assert!(exit == 1 && said.contains("Existing key does not match"), "{said}");
-                for mut child in held.drain(..) {
+                let (exit, reported) = run(second, agent.http, &["lock", other, "locks/one", "true"], "");
+                assert!(exit == 1 && reported.contains("Existing key does not match"), "{reported}");
+                for mut child in holders.drain(..) {
                     signal(&child, "TERM");
                     assert_eq!(code(&mut child, "the holder to end"), 0);
                 }
                 let free = ["lock", &flag, "locks/one", "echo got it"];
-                let (exit, said) = run(second, agent.http, &free, "");
-                assert_eq!((exit, said.as_str()), (0, "got it\n"), "{first:?} {second:?} {slots}");
+                let (exit, reported) = run(second, agent.http, &free, "");
+                assert_eq!((exit, reported.as_str()), (0, "got it\n"), "{first:?} {second:?} {slots}");
             }
         }
     }
@@ -117,7 +118,8 @@ fn a_lock_that_is_lost_ends_its_child() {
     let federation = Federation::start("lost", 1, 1);
     let agent = federation.agent("dc1");
     let dir = &federation.dir.0;
-    let (heeds, stubborn) = (dir.join("heeds"), dir.join("stubborn"));
+    let heeds = dir.join("heeds");
+    let stubborn = dir.join("stubborn");
     let line = |file: &Path, trap: &str| {
         format!("trap '{trap}' TERM; sleep 600 & echo $! > {}; while true; do wait; done", file.display())
     };
@@ -135,15 +137,15 @@ fn a_lock_that_is_lost_ends_its_child() {
         assert!(session["Name"].as_str().unwrap().starts_with("Consul lock for 'trap"), "{session}");
         agent.put(&format!("/v1/session/destroy/{id}"), "");
     }
-    let said = |child: &mut Child| {
+    let reported = |child: &mut Child| {
         assert_eq!(code(child, "the command to end"), 0);
         let mut text = String::new();
         child.stdout.as_mut().unwrap().read_to_string(&mut text).unwrap();
         text
     };
-    let polite = said(&mut locks[0]);
+    let polite = reported(&mut locks[0]);
     assert!(polite.contains("Lock lost, killing child\n") && polite.contains("told\n"), "{polite}");
-    let killed = said(&mut locks[1]);
+    let killed = reported(&mut locks[1]);
     assert!(killed.contains("Child did not exit after grace period of 5s\nKilling child pid "), "{killed}");
     for child in children {
         dies(&child, "what the child started to end");
@@ -152,14 +154,15 @@ fn a_lock_that_is_lost_ends_its_child() {
 
 /// Runs `exec` until exit code and output are as expected. It ends after `-wait` without output, which is too short on a busy machine: each
 /// attempt doubles it. `line` gets the current value, in milliseconds.
-fn exec(binary: &Path, http: u16, line: impl Fn(u32) -> Vec<String>, stdin: &str, exit: i32, pieces: &[&str]) {
+fn exec(binary: &Path, http: u16, line: impl Fn(u32) -> Vec<String>, stdin: &str, exit: i32, excerpts: &[&str]) {
     let mut quiet = 400;
     wait(&format!("exec {:?}", line(quiet)), SOON, || {
-        let (patience, rest) = (format!("-wait={quiet}ms"), line(quiet));
-        let args: Vec<&str> = ["exec", &patience].into_iter().chain(rest.iter().map(String::as_str)).collect();
+        let wait_flag = format!("-wait={quiet}ms");
+        let rest = line(quiet);
+        let args: Vec<&str> = ["exec", &wait_flag].into_iter().chain(rest.iter().map(String::as_str)).collect();
         quiet *= 2;
         match run(binary, http, &args, stdin) {
-            (code, said) if code == exit && pieces.iter().all(|piece| said.contains(piece)) => Ok(()),
+            (code, reported) if code == exit && excerpts.iter().all(|excerpt| reported.contains(excerpt)) => Ok(()),
             other => Err(format!("{other:?}")),
         }
     });
@@ -189,20 +192,20 @@ fn commands_of(binaries: Vec<PathBuf>) {
     federation.settle();
     let agent = federation.agent("dc1");
     for binary in binaries {
-        let runs = |args: &[&str], stdin: &str, exit: i32, pieces: &[&str]| {
+        let runs = |args: &[&str], stdin: &str, exit: i32, excerpts: &[&str]| {
             let args: Vec<String> = args.iter().map(|arg| (*arg).to_owned()).collect();
-            exec(&binary, agent.http, |_| args.clone(), stdin, exit, pieces);
+            exec(&binary, agent.http, |_| args.clone(), stdin, exit, excerpts);
         };
-        let pieces = [
+        let excerpts = [
             "==> dc1-agent: acknowledged\n",
             "    dc1-agent: hi\n",
             "    dc1-agent: there\n",
             "==> dc1-agent: finished with exit code 4\n",
             "1 / 1 node(s) completed / acknowledged\n",
         ];
-        runs(&["-verbose", "echo hi; echo there >&2; exit 4"], "", 2, &pieces);
-        let (exit, said) = run(&binary, agent.http, &["exec", "-wait=500ms", "-node=server", "echo hi"], "");
-        assert_eq!((exit, said.as_str()), (0, "0 / 0 node(s) completed / acknowledged\n"));
+        runs(&["-verbose", "echo hi; echo there >&2; exit 4"], "", 2, &excerpts);
+        let (exit, reported) = run(&binary, agent.http, &["exec", "-wait=500ms", "-node=server", "echo hi"], "");
+        assert_eq!((exit, reported.as_str()), (0, "0 / 0 node(s) completed / acknowledged\n"));
         runs(&["-shell=false", "printf", "%s|", "a b", "$HOME"], "", 0, &["    dc1-agent: a b|$HOME|\n"]);
         runs(&["-"], "#!/bin/sh\nprintf script; exit 0\n", 0, &["    dc1-agent: script\n"]);
         runs(&["-shell=false", "/nonexistent"], "", 2, &["finished with exit code 255"]);
@@ -213,11 +216,11 @@ fn commands_of(binaries: Vec<PathBuf>) {
     // The command is terminated: its job is killed, and session and keys are deleted.
     let file = federation.dir.0.join("pid");
     let line = format!("sleep 600 & echo $! > {}; wait", file.display());
-    let mut asking = command(Path::new(causeway()), agent.http, &["exec", "-wait=15s", &line]).spawn().unwrap();
+    let mut completion = command(Path::new(causeway()), agent.http, &["exec", "-wait=15s", &line]).spawn().unwrap();
     let sleeper = pid(&file);
     assert!(lives(&sleeper));
-    signal(&asking, "TERM");
-    assert_eq!(code(&mut asking, "the command to end"), 1);
+    signal(&completion, "TERM");
+    assert_eq!(code(&mut completion, "the command to end"), 1);
     dies(&sleeper, "the job to be killed");
     assert_eq!(sessions(agent), Vec::<Value>::new());
     wait("the keys to go", SOON, || match agent.get("/v1/kv/_rexec?keys").code {
@@ -241,12 +244,12 @@ fn an_archive_tells_of_an_agent_and_gives_no_secret_away() {
     let flag = format!("-output={}", output.display());
     let token = format!("-token={TOKEN}");
     let args = ["debug", "-duration=10s", "-interval=5s", &token, &flag];
-    let (exit, said) = run(Path::new(causeway()), agent.http, &args, "");
-    assert_eq!(exit, 0, "{said}");
+    let (exit, reported) = run(Path::new(causeway()), agent.http, &args, "");
+    assert_eq!(exit, 0, "{reported}");
     let archive = format!("{}.tar.gz", output.display());
     assert!(
-        said.contains("Unable to capture pprof") && said.contains(&format!("Saved debug archive: {archive}")),
-        "{said}"
+        reported.contains("Unable to capture pprof") && reported.contains(&format!("Saved debug archive: {archive}")),
+        "{reported}"
     );
     assert!(!output.exists(), "the directory is packed");
     let unpacked = Command::new("tar").args(["xzf", &archive]).current_dir(&federation.dir.0).status().unwrap();
@@ -268,8 +271,8 @@ fn an_archive_tells_of_an_agent_and_gives_no_secret_away() {
         let text = fs::read_to_string(output.join(name)).unwrap();
         assert!(!text.contains(TOKEN) && !text.contains(key), "{name}");
     }
-    let (exit, said) = run(Path::new(causeway()), agent.http, &["debug", "-duration=1s"], "");
-    assert_eq!((exit, said.as_str()), (1, "==> Capture validation failed: duration must be longer than 10s\n"));
+    let (exit, reported) = run(Path::new(causeway()), agent.http, &["debug", "-duration=1s"], "");
+    assert_eq!((exit, reported.as_str()), (1, "==> Capture validation failed: duration must be longer than 10s\n"));
 }
 
 #[test]
@@ -287,11 +290,12 @@ fn shells_complete_our_commands() {
     assert!(once.starts_with("alias x=y\ncomplete -C ") && once.lines().count() == 2, "{once}");
     assert_eq!(install("-autocomplete-install"), once);
     // As bash calls `complete -C`: with the line in the environment.
-    let ask = |line: &str| {
-        let asked = Command::new(causeway()).env("COMP_LINE", line).env("COMP_POINT", line.len().to_string()).output();
-        String::from_utf8(asked.unwrap().stdout).unwrap()
+    let complete = |line: &str| {
+        let completed =
+            Command::new(causeway()).env("COMP_LINE", line).env("COMP_POINT", line.len().to_string()).output();
+        String::from_utf8(completed.unwrap().stdout).unwrap()
     };
-    assert_eq!(ask("causeway kv g"), "get\n");
-    assert_eq!(ask("causeway kv get -keys -rec"), "-recurse\n");
+    assert_eq!(complete("causeway kv g"), "get\n");
+    assert_eq!(complete("causeway kv get -keys -rec"), "-recurse\n");
     assert_eq!(install("-autocomplete-uninstall"), "alias x=y\n");
 }

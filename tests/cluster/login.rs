@@ -15,23 +15,23 @@ use ring::rand::SystemRandom;
 use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair};
 use serde_json::{Value, json};
 
-use super::acl::{get, said, settled, text, two_sites};
+use super::acl::{get, settled, status_and_text, text, two_datacenters};
 
 const ROOT: &str = "5e0b7a52-6d1c-4f0e-9a53-0d7a4b1f2c3d";
 
 /// A signer of JWTs.
 pub(super) struct Authority {
     key: EcdsaKeyPair,
-    chance: SystemRandom,
+    random: SystemRandom,
     kid: &'static str,
 }
 
 impl Authority {
     pub(super) fn new(kid: &'static str) -> Self {
-        let chance = SystemRandom::new();
-        let pkcs8 = EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, &chance).unwrap();
-        let key = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, pkcs8.as_ref(), &chance).unwrap();
-        Self { key, chance, kid }
+        let random = SystemRandom::new();
+        let pkcs8 = EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, &random).unwrap();
+        let key = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, pkcs8.as_ref(), &random).unwrap();
+        Self { key, random, kid }
     }
 
     pub(super) fn pem(&self) -> String {
@@ -53,7 +53,7 @@ impl Authority {
     pub(super) fn jwt(&self, claims: &Value) -> String {
         let header = json!({ "alg": "ES256", "kid": self.kid }).to_string();
         let signed = format!("{}.{}", URL_SAFE_NO_PAD.encode(header), URL_SAFE_NO_PAD.encode(claims.to_string()));
-        let signature = self.key.sign(&self.chance, signed.as_bytes()).unwrap();
+        let signature = self.key.sign(&self.random, signed.as_bytes()).unwrap();
         format!("{signed}.{}", URL_SAFE_NO_PAD.encode(signature.as_ref()))
     }
 }
@@ -61,15 +61,15 @@ impl Authority {
 /// An OpenID provider that serves the configured discovery document.
 struct Provider {
     url: String,
-    said: Arc<Mutex<String>>,
+    keys: Arc<Mutex<String>>,
 }
 
 impl Provider {
     fn start() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
-        let said = Arc::<Mutex<String>>::default();
-        let answers = said.clone();
+        let keys = Arc::<Mutex<String>>::default();
+        let answers = keys.clone();
         // Ends with the test process.
         std::thread::spawn(move || {
             for mut stream in listener.incoming().flatten() {
@@ -86,11 +86,11 @@ impl Provider {
                 );
             }
         });
-        Self { url, said }
+        Self { url, keys }
     }
 
-    fn says(&self, what: &Value) {
-        *self.said.lock().unwrap() = what.to_string();
+    fn serve_keys(&self, what: &Value) {
+        *self.keys.lock().unwrap() = what.to_string();
     }
 }
 
@@ -127,7 +127,12 @@ fn cli(node: &Node, token: &str, args: &[&str]) -> (Option<i32>, String) {
 }
 
 fn login(node: &Node, method: &str, jwt: &str) -> (u16, String) {
-    said(&node.request("POST", "/v1/acl/login", "", &json!({ "AuthMethod": method, "BearerToken": jwt }).to_string()))
+    status_and_text(&node.request(
+        "POST",
+        "/v1/acl/login",
+        "",
+        &json!({ "AuthMethod": method, "BearerToken": jwt }).to_string(),
+    ))
 }
 
 /// As [`login`], for a login that must succeed: returns the secret.
@@ -146,7 +151,7 @@ fn made(node: &Node, path: &str, body: &Value) -> Value {
 }
 
 /// Prepares a datacenter with access control.
-fn site(name: &str) -> Federation {
+fn prepare_datacenter(name: &str) -> Federation {
     let federation = Federation::prepare(name, 1, 1);
     federation.configure(|_| {
         json!({ "acl": {
@@ -159,11 +164,12 @@ fn site(name: &str) -> Federation {
 
 #[test]
 fn a_jwt_becomes_a_token_that_may_do_what_the_rules_say_until_it_logs_out() {
-    let mut federation = site("login");
+    let mut federation = prepare_datacenter("login");
     federation.nodes.iter_mut().for_each(Node::start);
     settled(&federation, "dc1", ROOT);
     let agent = federation.agent("dc1");
-    let (authority, stranger) = (Authority::new("k1"), Authority::new("k1"));
+    let authority = Authority::new("k1");
+    let stranger = Authority::new("k1");
     let dir = &federation.dir.0;
     let file = |name: &str, content: &str| {
         let path = dir.join(name);
@@ -196,7 +202,8 @@ fn a_jwt_becomes_a_token_that_may_do_what_the_rules_say_until_it_logs_out() {
         let (code, out) = cli(agent, ROOT, &[&["acl", "binding-rule", "create", "-method", "ci"], rule].concat());
         assert_eq!(code, Some(0), "{out}");
     }
-    let (from, sink) = (file("jwt", &format!("{jwt}\n")), dir.join("sink"));
+    let from = file("jwt", &format!("{jwt}\n"));
+    let sink = dir.join("sink");
     let words = [
         "login",
         "-method",
@@ -221,9 +228,9 @@ fn a_jwt_becomes_a_token_that_may_do_what_the_rules_say_until_it_logs_out() {
     // The token's rights, and their limits.
     let service =
         |name: &str| agent.request("PUT", "/v1/agent/service/register", &secret, &json!({ "Name": name }).to_string());
-    assert_eq!(said(&service("web")), (200, String::new()));
+    assert_eq!(status_and_text(&service("web")), (200, String::new()));
     assert_eq!(service("db").code, 403);
-    let put = |key: &str, token: &str| said(&agent.request("PUT", &format!("/v1/kv/{key}"), token, "1"));
+    let put = |key: &str, token: &str| status_and_text(&agent.request("PUT", &format!("/v1/kv/{key}"), token, "1"));
     assert_eq!(put("deploy/a", &secret), (200, "true".into()));
     assert_eq!(put("other", &secret).0, 403);
     for path in ["/v1/acl/tokens", "/v1/acl/auth-methods", "/v1/acl/auth-method/ci", "/v1/acl/binding-rules"] {
@@ -243,7 +250,7 @@ fn a_jwt_becomes_a_token_that_may_do_what_the_rules_say_until_it_logs_out() {
     };
     let unsigned = format!("{}.{}.", URL_SAFE_NO_PAD.encode(r#"{"alg":"none"}"#), jwt.split('.').nth(1).unwrap());
     let mut texts = std::collections::BTreeSet::new();
-    for (jwt, wanted) in [
+    for (jwt, expected) in [
         (authority.jwt(&claims(&json!({ "exp": now() - 600, "iat": now() - 900 }))), "token is expired (exp)"),
         (authority.jwt(&claims(&json!({ "aud": "other" }))), "aud claim does not match any bound audience"),
         (authority.jwt(&claims(&json!({ "iss": "other" }))), "invalid issuer claim (iss)"),
@@ -255,9 +262,9 @@ fn a_jwt_becomes_a_token_that_may_do_what_the_rules_say_until_it_logs_out() {
         (String::new(), "missing jwt"),
         ("x".into(), "compact JWS format must have three parts"),
     ] {
-        let (code, said) = login(agent, "ci", &jwt);
-        assert_eq!((code, said.contains(wanted)), (500, true), "{wanted}: {said}");
-        texts.insert(said);
+        let (code, message) = login(agent, "ci", &jwt);
+        assert_eq!((code, message.contains(expected)), (500, true), "{expected}: {message}");
+        texts.insert(message);
     }
     assert_eq!(texts.len(), 10, "each has a text of its own: {texts:?}");
     assert!(login(agent, "ci", &altered).1.contains("no known key"), "altered");
@@ -275,10 +282,10 @@ fn a_jwt_becomes_a_token_that_may_do_what_the_rules_say_until_it_logs_out() {
     // Such tokens can be neither cloned nor forged.
     let id = text(&tokens(agent, "ci")[0], "AccessorID");
     let cloned = agent.request("PUT", &format!("/v1/acl/token/{id}/clone"), ROOT, "{}");
-    assert_eq!(said(&cloned), (500, "Cannot clone a token created from an auth method".into()));
+    assert_eq!(status_and_text(&cloned), (500, "Cannot clone a token created from an auth method".into()));
     let forged =
         agent.request("PUT", "/v1/acl/token", ROOT, r#"{"AuthMethod":"ci","ServiceIdentities":[{"ServiceName":"a"}]}"#);
-    assert_eq!(said(&forged), (500, "AuthMethod field is disallowed outside of Login".into()));
+    assert_eq!(status_and_text(&forged), (500, "AuthMethod field is disallowed outside of Login".into()));
     // Deleting the auth method deletes its tokens and rules.
     assert_eq!(cli(agent, ROOT, &["acl", "auth-method", "delete", "-name", "ci"]).0, Some(0));
     assert_eq!(get(agent, "/v1/acl/token/self", &plain).code, 403);
@@ -296,7 +303,7 @@ fn a_jwt_becomes_a_token_that_may_do_what_the_rules_say_until_it_logs_out() {
 /// The datacenter's own KV store serves the JWKS, by HTTP, and by HTTPS with the datacenter's CA.
 #[test]
 fn keys_are_fetched_and_again_when_they_change() {
-    let mut federation = site("login-keys");
+    let mut federation = prepare_datacenter("login-keys");
     let certs = federation.dir.0.join("certs");
     let https = free_port();
     federation
@@ -304,7 +311,8 @@ fn keys_are_fetched_and_again_when_they_change() {
     federation.nodes.iter_mut().for_each(Node::start);
     settled(&federation, "dc1", ROOT);
     let agent = federation.agent("dc1");
-    let (first, second) = (Authority::new("k1"), Authority::new("k2"));
+    let first = Authority::new("k1");
+    let second = Authority::new("k2");
     let put =
         |key: &str, content: &str| assert_eq!(agent.request("PUT", &format!("/v1/kv/{key}"), ROOT, content).code, 200);
     made(agent, "/v1/acl/token/00000000-0000-0000-0000-000000000002", &{
@@ -314,7 +322,7 @@ fn keys_are_fetched_and_again_when_they_change() {
     let ca = fs::read_to_string(certs.join("consul-agent-ca.pem")).unwrap();
     let method = |name: &str, keys: &Value| {
         let body = json!({ "Name": name, "Type": "jwt", "Config": config(keys) }).to_string();
-        said(&agent.request("PUT", "/v1/acl/auth-method", ROOT, &body))
+        status_and_text(&agent.request("PUT", "/v1/acl/auth-method", ROOT, &body))
     };
     let plain = json!({ "JWKSURL": format!("http://127.0.0.1:{}/v1/kv/idp/jwks?raw", agent.http) });
     let (code, reason) = method("plain", &plain);
@@ -349,15 +357,16 @@ fn keys_are_fetched_and_again_when_they_change() {
     }
     // OIDC discovery: issuer and JWKS URL.
     let provider = Provider::start();
-    let (issuer, keys) = (provider.url.clone(), format!("http://127.0.0.1:{}/v1/kv/idp/jwks?raw", agent.http));
+    let issuer = provider.url.clone();
+    let keys = format!("http://127.0.0.1:{}/v1/kv/idp/jwks?raw", agent.http);
     let provided = |issuer: &str| {
         method("provider", &json!({ "OIDCDiscoveryURL": issuer, "BoundIssuer": "", "JWTSupportedAlgs": ["ES256"] }))
     };
-    provider.says(&json!({ "issuer": "https://other.example", "jwks_uri": keys }));
+    provider.serve_keys(&json!({ "issuer": "https://other.example", "jwks_uri": keys }));
     assert!(provided(&issuer).1.contains("issuer did not match the issuer returned by provider"));
-    provider.says(&json!({ "issuer": issuer, "jwks_uri": "http://other.example/keys" }));
+    provider.serve_keys(&json!({ "issuer": issuer, "jwks_uri": "http://other.example/keys" }));
     assert!(provided(&issuer).1.contains("must begin with https://"));
-    provider.says(&json!({ "issuer": issuer, "jwks_uri": keys }));
+    provider.serve_keys(&json!({ "issuer": issuer, "jwks_uri": keys }));
     assert_eq!(provided(&issuer).0, 200);
     made(agent, "/v1/acl/binding-rule", &json!({ "AuthMethod": "provider", "BindType": "node", "BindName": "n1" }));
     let_in(agent, "provider", &first.jwt(&claims(&json!({ "iss": issuer }))));
@@ -380,9 +389,10 @@ fn keys_are_fetched_and_again_when_they_change() {
 
 #[test]
 fn a_method_is_of_its_datacenter_and_a_global_token_is_the_primarys() {
-    let (federation, root) = two_sites("login-sites", "extend-cache");
+    let (federation, root) = two_datacenters("login-sites", "extend-cache");
     assert_eq!(root, ROOT);
-    let (one, two) = (federation.agent("dc1"), federation.agent("dc2"));
+    let one = federation.agent("dc1");
+    let two = federation.agent("dc2");
     let authority = Authority::new("k1");
     let jwt = authority.jwt(&claims(&json!({})));
     let keys = config(&json!({ "JWTValidationPubKeys": [authority.pem()] }));
@@ -392,7 +402,7 @@ fn a_method_is_of_its_datacenter_and_a_global_token_is_the_primarys() {
     // At the secondary: local auth methods only.
     let refused = two.request("PUT", "/v1/acl/auth-method", ROOT, &method("all", "global").to_string());
     let text = "Invalid Auth Method: TokenLocality 'global' can only be used in the primary datacenter";
-    assert_eq!(said(&refused), (500, text.into()));
+    assert_eq!(status_and_text(&refused), (500, text.into()));
     made(two, "/v1/acl/auth-method", &method("here", "local"));
     made(two, "/v1/acl/binding-rule", &rule("here"));
     let local = let_in(two, "here", &jwt);
@@ -411,7 +421,7 @@ fn a_method_is_of_its_datacenter_and_a_global_token_is_the_primarys() {
         |name: &str| two.request("PUT", "/v1/agent/service/register", &global, &json!({ "Name": name }).to_string());
     assert_eq!((service("web").code, service("db").code), (200, 403));
     // Logout works in any datacenter.
-    assert_eq!(said(&two.request("POST", "/v1/acl/logout", &global, "")), (200, "true".into()));
+    assert_eq!(status_and_text(&two.request("POST", "/v1/acl/logout", &global, "")), (200, "true".into()));
     for node in [one, two] {
         wait("the end of the token", SOON, || match get(node, "/v1/acl/token/self", &global).code {
             403 => Ok(()),

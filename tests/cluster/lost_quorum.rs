@@ -56,7 +56,7 @@ fn one_of_three_is_recovered_and_grown_again() {
 
     // Invalid files are refused and change nothing.
     let survivor = federation.node_mut("dc1-server-2");
-    for (text, wanted) in [
+    for (text, expected) in [
         ("[", "it is not JSON"),
         (r#"["127.0.0.1"]"#, "is not an address with a port"),
         (&json!([lost]).to_string(), "it does not name this server"),
@@ -66,8 +66,8 @@ fn one_of_three_is_recovered_and_grown_again() {
         ),
         (&json!([{"id": id, "address": address, "non_voter": true}]).to_string(), "votes"),
     ] {
-        let said = refused(survivor, text);
-        assert!(said.contains("peers.json") && said.contains(wanted), "{text}: {said}");
+        let output = refused(survivor, text);
+        assert!(output.contains("peers.json") && output.contains(expected), "{text}: {output}");
     }
 
     // Without the file the server waits for a quorum and answers stale reads only.

@@ -11,7 +11,7 @@ use causeway_testkit::harness::{Federation, Node, Part, SOON, beat, http, is_bor
 use serde_json::{Value, json};
 
 /// Interval between the reads of one client.
-const EVERY: Duration = Duration::from_millis(200);
+const READ_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Starts machines that are server and gateway, and an agent in each datacenter.
 fn machines(datacenters: usize) -> Federation {
@@ -55,10 +55,14 @@ fn well(federation: &Federation, datacenter: &str) {
     });
     for node in federation.nodes.iter().filter(|node| node.part == Part::Server && node.dc == datacenter) {
         wait(&format!("{} to be linked", node.name), SOON, || {
-            let sites = node.get("/v1/federation/sites").json()?;
-            let is_direct = |site: &Value| matches!(site["Path"].as_str(), Some("quic" | "tcp"));
-            let linked = |site: &Value| site["Local"] == true || is_direct(site) && !is_borrowed(site);
-            if sites.as_array().is_some_and(|all| all.iter().all(linked)) { Ok(()) } else { Err(sites.to_string()) }
+            let datacenters = node.get("/v1/federation/sites").json()?;
+            let is_direct = |dc: &Value| matches!(dc["Path"].as_str(), Some("quic" | "tcp"));
+            let linked = |dc: &Value| dc["Local"] == true || is_direct(dc) && !is_borrowed(dc);
+            if datacenters.as_array().is_some_and(|all| all.iter().all(linked)) {
+                Ok(())
+            } else {
+                Err(datacenters.to_string())
+            }
         });
     }
 }
@@ -75,7 +79,9 @@ fn readers(federation: &Federation, stop: &Arc<AtomicBool>) -> Vec<JoinHandle<(u
     let start = |((from, port), to): ((String, u16), String)| {
         let stop = Arc::clone(stop);
         std::thread::spawn(move || {
-            let (path, mut reads, mut failed) = (format!("/v1/kv/there?raw&dc={to}"), 0, Vec::new());
+            let path = format!("/v1/kv/there?raw&dc={to}");
+            let mut reads = 0;
+            let mut failed = Vec::new();
             while !stop.load(Ordering::SeqCst) {
                 let began = Instant::now();
                 let answer = http::request(port, "GET", &path, b"");
@@ -88,7 +94,7 @@ fn readers(federation: &Federation, stop: &Arc<AtomicBool>) -> Vec<JoinHandle<(u
                         answer.text()
                     ));
                 }
-                beat(began + EVERY);
+                beat(began + READ_INTERVAL);
             }
             (reads, failed)
         })

@@ -136,8 +136,8 @@ fn requests_are_refused_as_consul_refuses_them() {
     let check = |method: &str, path: &str, body: &[u8], code: u16, text: &str| {
         let answer = http::request(target.node.http, method, path, body);
         let shown = &path[..path.len().min(80)];
-        let given = String::from_utf8_lossy(&body[..body.len().min(80)]);
-        assert_eq!(answer.code, code, "{method} {shown} {given}: {}", answer.text());
+        let excerpt = String::from_utf8_lossy(&body[..body.len().min(80)]);
+        assert_eq!(answer.code, code, "{method} {shown} {excerpt}: {}", answer.text());
         assert!(answer.text().contains(text), "{method} {shown}: {}", answer.text());
         assert!(answer.body.len() < 4096, "{method} {shown}: an error of {} bytes", answer.body.len());
     };
@@ -224,7 +224,7 @@ fn connections_by_the_thousand_are_bounded_and_others_are_answered() {
     let mut target = Target::start("rubbish-many", None);
     let ports = [target.node.http, target.node.dns, target.node.serf, target.node.rpc];
     let mut rng = SmallRng::seed_from_u64(5);
-    let mut held = Vec::new();
+    let mut connections = Vec::new();
     for n in 0..2000_usize {
         let Ok(mut stream) = TcpStream::connect(SocketAddr::from(([127, 0, 0, 1], ports[n % ports.len()]))) else {
             continue;
@@ -232,14 +232,14 @@ fn connections_by_the_thousand_are_bounded_and_others_are_answered() {
         let mut bytes = vec![0; rng.random_range(0..64)];
         rng.fill_bytes(&mut bytes);
         let _ = stream.write_all(&bytes);
-        held.push(stream);
+        connections.push(stream);
     }
-    assert!(held.len() > 1000, "{}", held.len());
+    assert!(connections.len() > 1000, "{}", connections.len());
     // `limits.http_max_conns_per_client` is 200; further connections get a 429.
     let refused = target.node.get("/v1/status/leader");
     assert!([0, 200, 429].contains(&refused.code), "{}", refused.code);
     assert_eq!(target.node.dig("one.node.consul.", RecordType::A).unwrap().answers.len(), 1, "DNS goes on");
-    drop(held);
+    drop(connections);
     target.stands(96);
 }
 
@@ -250,7 +250,7 @@ fn packets_of_anything_are_answered_or_not_and_harm_nobody() {
     udp.set_read_timeout(Some(SOON)).unwrap();
     let dns = SocketAddr::from(([127, 0, 0, 1], target.node.dns));
     let mut buffer = vec![0; 65_535];
-    let mut ask = |bytes: &[u8]| {
+    let mut request = |bytes: &[u8]| {
         udp.send_to(bytes, dns).unwrap();
         udp.recv(&mut buffer).map(|len| buffer[..len].to_vec())
     };
@@ -267,7 +267,7 @@ fn packets_of_anything_are_answered_or_not_and_harm_nobody() {
         ("no question", head([0; 8])),
         ("cut short", [head(one), b"\x07con".to_vec()].concat()),
     ] {
-        let answer = ask(&packet).unwrap_or_else(|e| panic!("{what}: {e}"));
+        let answer = request(&packet).unwrap_or_else(|e| panic!("{what}: {e}"));
         // FORMERR with the header only. Consul sends the same or nothing.
         assert_eq!(
             (answer.len(), answer[..2].to_vec(), answer[3] & 15),
@@ -278,9 +278,10 @@ fn packets_of_anything_are_answered_or_not_and_harm_nobody() {
     // Responses and packets without a header are not answered; two servers could otherwise answer each other forever.
     udp.send_to(&[0x12, 0x34, 0x81, 0x80, 0, 1, 0, 0, 0, 0, 0, 0], dns).unwrap();
     udp.send_to(&[1, 2, 3], dns).unwrap();
-    let answer =
-        ask(&[&[0x77, 0x77, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0][..], b"\x03one\x04node\x06consul\0\0\x01\0\x01"].concat())
-            .unwrap();
+    let answer = request(
+        &[&[0x77, 0x77, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0][..], b"\x03one\x04node\x06consul\0\0\x01\0\x01"].concat(),
+    )
+    .unwrap();
     assert_eq!(answer[..2], [0x77, 0x77], "the first answer is to the good question");
     // Random data to DNS and gossip, over UDP and TCP.
     let mut rng = SmallRng::seed_from_u64(11);
@@ -310,16 +311,16 @@ fn packets_of_anything_are_answered_or_not_and_harm_nobody() {
 /// A compressed mebibyte of zeros, to be repeated: the members of a gzip file unpack as one stream.
 static ZEROS: LazyLock<Vec<u8>> = LazyLock::new(|| gzip(&vec![0; 1 << 20]));
 
-/// A gzipped tar with one file: `says` is its declared size, `holds` the size of its content, zeros.
-fn bomb(name: &str, says: u64, holds: u64) -> Vec<u8> {
-    bomb_of(tar::EntryType::Regular, name, says, holds)
+/// A gzipped tar with one file: `claimed_size` is its declared size, `holds` the size of its content, zeros.
+fn bomb(name: &str, claimed_size: u64, holds: u64) -> Vec<u8> {
+    bomb_of(tar::EntryType::Regular, name, claimed_size, holds)
 }
 
-fn bomb_of(kind: tar::EntryType, name: &str, says: u64, holds: u64) -> Vec<u8> {
+fn bomb_of(kind: tar::EntryType, name: &str, claimed_size: u64, holds: u64) -> Vec<u8> {
     let mut header = tar::Header::new_gnu();
     header.set_entry_type(kind);
     header.set_path(name).unwrap();
-    header.set_size(says);
+    header.set_size(claimed_size);
     header.set_cksum();
     let mut archive = gzip(header.as_bytes());
     for _ in 0..holds >> 20 {
@@ -338,7 +339,8 @@ fn gzip(bytes: &[u8]) -> Vec<u8> {
 fn archives_that_lie_about_their_sizes_take_no_memory() {
     let mut target = Target::start("rubbish-archives", None);
     let mib = 1 << 20;
-    let (stop, peak) = (std::sync::atomic::AtomicBool::new(false), std::sync::atomic::AtomicU64::new(0));
+    let stop = std::sync::atomic::AtomicBool::new(false);
+    let peak = std::sync::atomic::AtomicU64::new(0);
     std::thread::scope(|scope| {
         let (node, _ends) = (&target.node, StopOnDrop(&stop));
         scope.spawn(|| {

@@ -99,7 +99,8 @@ async fn another_datacenter_is_sent_no_secret_whatever_is_used() {
     federation.nodes.retain(|node| node.dc == "dc1");
     federation.nodes.iter_mut().for_each(Node::start);
     let peer = neighbour(&federation).await;
-    let (agent, server) = (federation.agent("dc1"), federation.node("dc1-server-1"));
+    let agent = federation.agent("dc1");
+    let server = federation.node("dc1-server-1");
 
     // Replication.
     wait("the copy of dc2's keys to begin", SOON, || {
@@ -115,9 +116,9 @@ async fn another_datacenter_is_sent_no_secret_whatever_is_used() {
     // Failover by a config entry, over HTTP and DNS, and by a prepared query with its own token.
     let entry = json!({ "Kind": "service-resolver", "Name": "shop", "Failover": { "*": { "Datacenters": ["dc2"] } } });
     server.request("PUT", "/v1/config", ROOT, &entry.to_string()).ok().unwrap();
-    let asked = json!({ "Name": "shop", "Token": QUERY, "Service": {
+    let definition = json!({ "Name": "shop", "Token": QUERY, "Service": {
         "Service": "shop", "Failover": { "Datacenters": ["dc2"] } } });
-    let made = server.request("POST", "/v1/query", ROOT, &asked.to_string()).json().unwrap();
+    let made = server.request("POST", "/v1/query", ROOT, &definition.to_string()).json().unwrap();
     server.request("GET", &format!("/v1/query/{}/execute", text(&made, "ID")), ROOT, "").ok().unwrap();
     wait("the failover", SOON, || {
         agent.request("GET", "/v1/health/service/shop", ROOT, "");
@@ -203,7 +204,8 @@ async fn another_datacenter_is_sent_no_secret_whatever_is_used() {
     // dc2 gets neither an agent certificate nor a token for a forged login. During a flood of logins, dc1 serves its own clients.
     let sign = peer.call("dc1", "/causeway.signing.v1.Signing/Sign", &[], &acl::OwnRequest {}).await;
     assert!(holds(&sign, b"does%20not%20cross"), "{}", String::from_utf8_lossy(&sign));
-    let (issuer, forger) = (Authority::new("k1"), Authority::new("k1"));
+    let issuer = Authority::new("k1");
+    let forger = Authority::new("k1");
     let keys = login::config(&json!({ "JWTValidationPubKeys": [issuer.pem()] }));
     let method = json!({ "Name": "jwt", "Type": "jwt", "Config": keys });
     server.request("PUT", "/v1/acl/auth-method", ROOT, &method.to_string()).ok().unwrap();
@@ -278,8 +280,9 @@ const LISTS: [&str; 17] = [
 /// dc2 may read `web` and tries to get more: with its certificates at dc1's internal ports, by its requests and responses, by requests that
 /// never end, by answering for a service of dc1, by control characters in names, and by a web page in a browser in dc1.
 async fn tries_to_get_more(federation: &Federation, peer: &Peer) {
-    let (agent, server, gateway) =
-        (federation.agent("dc1"), federation.node("dc1-server-1"), federation.node("dc1-gateway"));
+    let agent = federation.agent("dc1");
+    let server = federation.node("dc1-server-1");
+    let gateway = federation.node("dc1-gateway");
 
     let certs = federation.dir.0.join("certs");
     let ca = certs.join("consul-agent-ca.pem");
@@ -294,11 +297,11 @@ async fn tries_to_get_more(federation: &Federation, peer: &Peer) {
     // A call may be refused under load.
     let end = Instant::now() + SOON;
     loop {
-        let given = peer.call("dc1", "/causeway.health.v1.Health/ServiceHealth", &[], &web).await;
-        if holds(&given, b"dc1-agent") {
+        let response = peer.call("dc1", "/causeway.health.v1.Health/ServiceHealth", &[], &web).await;
+        if holds(&response, b"dc1-agent") {
             break;
         }
-        assert!(Instant::now() < end, "web is exported: {}", String::from_utf8_lossy(&given));
+        assert!(Instant::now() < end, "web is exported: {}", String::from_utf8_lossy(&response));
         pause();
     }
     let node = health::NodeChecksRequest { node: "dc1-agent".into() };
@@ -329,7 +332,7 @@ async fn tries_to_get_more(federation: &Federation, peer: &Peer) {
     });
     assert!(!peer.has_heard(ROOT.as_bytes()), "dc2 was sent the token of who asked");
     let gossip = peer.streams.lock().unwrap().clone();
-    assert!(!gossip.iter().any(|said| holds(said, b"dc1-server-1")), "dc2 was told who the servers of dc1 are");
+    assert!(!gossip.iter().any(|message| holds(message, b"dc1-server-1")), "dc2 was told who the servers of dc1 are");
 
     wait("dc2 to answer for its own shop", SOON, || match agent.dig("shop.service.dc2.consul.", RecordType::SRV)? {
         reply if reply.ports() == [6666] => Ok(()),
@@ -373,7 +376,8 @@ async fn another_datacenter_gets_what_it_was_given_alone_and_under_load() {
     federation.nodes.iter_mut().for_each(Node::start);
     federation.settle();
     let peer = neighbour(&federation).await;
-    let (agent, there) = (federation.agent("dc1"), federation.node("dc3-server-1"));
+    let agent = federation.agent("dc1");
+    let there = federation.node("dc3-server-1");
     for name in ["web", "payroll"] {
         agent.put("/v1/agent/service/register", &json!({ "Name": name, "Port": 80 }).to_string()).ok().unwrap();
     }
@@ -414,12 +418,12 @@ async fn another_datacenter_gets_what_it_was_given_alone_and_under_load() {
 
     let over = Arc::new(AtomicBool::new(false));
     let ended = StopOnDrop(&over);
-    let ways = [(agent.http, "dc3"), (there.http, "dc1")];
-    for (port, to) in ways {
+    let targets = [(agent.http, "dc3"), (there.http, "dc1")];
+    for (port, to) in targets {
         let path = format!("/v1/kv/own?raw&dc={to}");
         wait(&format!("an answer of {to}"), SOON, || http::request(port, "GET", &path, b"").ok());
     }
-    let load = ways.repeat(3).into_iter().map(|(port, to)| {
+    let load = targets.repeat(3).into_iter().map(|(port, to)| {
         let over = Arc::clone(&over);
         std::thread::spawn(move || {
             let path = format!("/v1/kv/own?raw&dc={to}");
@@ -437,7 +441,7 @@ async fn another_datacenter_gets_what_it_was_given_alone_and_under_load() {
     let load: Vec<_> = load.collect();
     tries_to_get_more(&federation, &peer).await;
     drop(ended);
-    let answered: Vec<usize> = load.into_iter().map(|asking| asking.join().unwrap()).collect();
+    let answered: Vec<usize> = load.into_iter().map(|thread| thread.join().unwrap()).collect();
     assert!(answered.iter().all(|count| *count > 0), "{answered:?}");
 }
 
@@ -452,7 +456,9 @@ async fn requests_that_never_end_hold_little_memory() {
     let nodes = [federation.node("dc1-server-1"), federation.node("dc1-gateway")];
     wait("dc1 to answer", SOON, || nodes[0].put("/v1/kv/own", "x").ok());
     let before: u64 = nodes.map(resident_kib).iter().sum();
-    let (mut refused, mut more, end) = (0, 0, Instant::now() + SOON);
+    let mut refused = 0;
+    let mut more = 0;
+    let end = Instant::now() + SOON;
     // The limit admits five, which end by timeout. On a slow machine others time out as well, so start more.
     while refused < CALLS / 2 {
         assert!(Instant::now() < end, "{refused} were refused by the limit");
@@ -531,7 +537,7 @@ async fn a_source_that_always_has_news_is_not_asked_without_end() {
     peer.answer("Kv/List", |count| answer_as_of(count + 1, &kv::ListReply::default()));
     wait("dc2 to be asked for its keys", SOON, || match peer.answered("Kv/List") {
         201.. => Ok(()),
-        asked => Err(format!("asked {asked} times")),
+        definition => Err(format!("asked {definition} times")),
     });
     // Independent of the machine's speed: there is a pause of 20 ms after each response.
     assert!(begun.elapsed() >= Duration::from_secs(4), "{:?}", begun.elapsed());

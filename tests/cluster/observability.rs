@@ -148,7 +148,7 @@ fn metrics_and_clocks_are_shown() {
     assert_eq!(agent.get("/v1/kv/a?dc=dc2").code, 404);
     wait("the agent's figures", SOON, || {
         let text = agent.get("/v1/agent/metrics?format=prometheus").ok()?.text();
-        let wanted = [
+        let expected = [
             "consul_http_requests{",
             "consul_http_request_seconds",
             "consul_dns_queries{rcode=\"NOERROR\"} 2",
@@ -156,7 +156,7 @@ fn metrics_and_clocks_are_shown() {
             "consul_dns_query_seconds_count{from=\"memory\"}",
             "consul_dns_query_seconds_count{from=\"waited\"}",
         ];
-        match wanted.iter().find(|w| !text.contains(**w)) {
+        match expected.iter().find(|w| !text.contains(**w)) {
             None => Ok(()),
             Some(missing) => Err(format!("no {missing} in\n{text}")),
         }
@@ -164,7 +164,8 @@ fn metrics_and_clocks_are_shown() {
     // The JSON contains the last complete interval.
     wait("the interval with the questions", 2 * SOON, || {
         let json = agent.get("/v1/agent/metrics").json()?;
-        let (counters, samples) = (names(&json, "Counters"), names(&json, "Samples"));
+        let counters = names(&json, "Counters");
+        let samples = names(&json, "Samples");
         let has = |all: &[String], name: &str| all.iter().any(|n| n == name);
         // The interval may have ended between two queries, so look for metrics of continuous activity.
         if has(&samples, "consul.http.GET.v1.agent.metrics") && has(&counters, "consul_http_requests") {
@@ -255,14 +256,14 @@ fn the_log_is_followed() {
     assert!(raw.read(&mut head).unwrap() > 12 && head.starts_with(b"HTTP/1.1 200"), "{head:?}");
 
     // Both followers start at some later moment, so send requests until each has reported one.
-    let told =
+    let json_follower =
         std::thread::spawn(move || lines.by_ref().map_while(Result::ok).find(|l| l.contains("request answered")));
     let text = std::thread::spawn(move || {
         let mut seen = String::new();
-        let mut piece = [0u8; 4096];
+        let mut chunk = [0u8; 4096];
         while !seen.contains("request answered") {
-            match raw.read(&mut piece) {
-                Ok(n) if n > 0 => seen.push_str(&String::from_utf8_lossy(&piece[..n])),
+            match raw.read(&mut chunk) {
+                Ok(n) if n > 0 => seen.push_str(&String::from_utf8_lossy(&chunk[..n])),
                 other => panic!("{other:?} after {seen}"),
             }
         }
@@ -270,9 +271,9 @@ fn the_log_is_followed() {
     });
     wait("both followers hear of a request", SOON, || {
         let _ = agent.get("/v1/status/leader");
-        if told.is_finished() && text.is_finished() { Ok(()) } else { Err("not yet".to_owned()) }
+        if json_follower.is_finished() && text.is_finished() { Ok(()) } else { Err("not yet".to_owned()) }
     });
-    let line: Value = serde_json::from_str(&told.join().unwrap().unwrap()).unwrap();
+    let line: Value = serde_json::from_str(&json_follower.join().unwrap().unwrap()).unwrap();
     assert_eq!((&line["@level"], &line["@message"]), (&"debug".into(), &"request answered".into()), "{line}");
     let text = text.join().unwrap();
     let line = regex::Regex::new(r" \[DEBUG\] causeway_http(\.\w+)+: request answered: code=200").unwrap();
@@ -289,8 +290,9 @@ fn the_log_is_followed() {
 
 /// The link in use to a datacenter, in the JSON of `/v1/internal/federation`.
 fn chosen<'a>(found: &'a Value, dc: &str) -> Result<&'a Value, String> {
-    let sites = found["Sites"].as_array().into_iter().flatten();
-    let mut links = sites.filter(|s| s["Datacenter"] == dc).flat_map(|s| s["Links"].as_array().into_iter().flatten());
+    let datacenters = found["Sites"].as_array().into_iter().flatten();
+    let mut links =
+        datacenters.filter(|s| s["Datacenter"] == dc).flat_map(|s| s["Links"].as_array().into_iter().flatten());
     links.find(|l| l["Chosen"] == true).ok_or_else(|| format!("no link to {dc}: {found}"))
 }
 
@@ -298,7 +300,8 @@ fn chosen<'a>(found: &'a Value, dc: &str) -> Result<&'a Value, String> {
 #[test]
 fn each_link_is_shown() {
     let federation = Federation::start("links", 2, 1);
-    let (agent, gateway) = (federation.agent("dc1"), federation.node("dc1-gateway"));
+    let agent = federation.agent("dc1");
+    let gateway = federation.node("dc1-gateway");
     let look = |node: &Node, dc: &str| -> Result<Value, String> {
         let found = node.get("/v1/internal/federation").ok()?.json()?;
         chosen(&found, dc)?;
@@ -318,18 +321,22 @@ fn each_link_is_shown() {
     // On a busy machine TCP may have won the first race, and says so. dc2 dials dc1; the reverse happens only if all links timed out
     // meanwhile. Both ends must agree.
     assert_eq!(link["Fallbacks"] != 0, link["FallbackReason"].is_string(), "{link}");
-    let (ours, dialled) = (link["Dialled"] == true, "the other gateway dialled it by quic");
+    let ours = link["Dialled"] == true;
+    let dialled = "the other gateway dialled it by quic";
     assert_eq!(ours, link["Reason"] != dialled, "{link}");
     assert!(link["LostPackets"].is_u64() && link["SentPackets"].as_u64() > Some(0), "{link}");
     // The two responses are not simultaneous, and the link may have been replaced in between.
     wait("both ends to tell of one link", SOON, || {
-        let (near, far) = (look(gateway, "dc2")?, look(federation.node("dc2-gateway"), "dc1")?);
-        let (near, far) = (chosen(&near, "dc2")?, chosen(&far, "dc1")?);
+        let near = look(gateway, "dc2")?;
+        let far = look(federation.node("dc2-gateway"), "dc1")?;
+        let near = chosen(&near, "dc2")?;
+        let far = chosen(&far, "dc1")?;
         let dials = |link: &Value| (link["Dialled"] == true, link["Reason"] != dialled);
-        let (ours, theirs) = (dials(near), dials(far));
+        let ours = dials(near);
+        let theirs = dials(far);
         let dialler = if ours.0 { near } else { far };
-        let tells = dialler["Reason"].as_str().is_some_and(|reason| reason.starts_with("UDP answer"));
-        let one = ours == (ours.0, ours.0) && theirs == (!ours.0, !ours.0) && tells;
+        let explains = dialler["Reason"].as_str().is_some_and(|reason| reason.starts_with("UDP answer"));
+        let one = ours == (ours.0, ours.0) && theirs == (!ours.0, !ours.0) && explains;
         if one { Ok(()) } else { Err(format!("{near} and {far}")) }
     });
 
@@ -349,8 +356,8 @@ fn each_link_is_shown() {
     // The TCP standby. Its packets are the kernel's, so there are no statistics of them.
     let tcp = wait("a TCP link that stands by", SOON, || {
         let found = look(gateway, "dc2")?;
-        let sites = found["Sites"].as_array().into_iter().flatten();
-        let mut links = sites.flat_map(|s| s["Links"].as_array().into_iter().flatten());
+        let datacenters = found["Sites"].as_array().into_iter().flatten();
+        let mut links = datacenters.flat_map(|s| s["Links"].as_array().into_iter().flatten());
         links.find(|l| l["Transport"] == "tcp").cloned().ok_or_else(|| found.to_string())
     });
     for key in ["LostPackets", "SentPackets", "MtuBytes", "CwndBytes", "Migrations"] {

@@ -42,12 +42,12 @@ fn peers(at: &Node) -> Result<Vec<(String, String, String, String)>, String> {
 }
 
 /// Waits until exactly these servers exist and vote.
-fn voters(at: &Node, wanted: &[&str]) {
-    let wanted: BTreeSet<_> = wanted.iter().map(|name| (*name).to_owned()).collect();
-    wait(&format!("{wanted:?} to be the voters"), SOON, || {
+fn voters(at: &Node, expected: &[&str]) {
+    let expected: BTreeSet<_> = expected.iter().map(|name| (*name).to_owned()).collect();
+    wait(&format!("{expected:?} to be the voters"), SOON, || {
         let rows = peers(at)?;
         let found: BTreeSet<_> = rows.iter().filter(|row| row.3 == "true").map(|row| row.0.clone()).collect();
-        if found == wanted && rows.len() == wanted.len() { Ok(()) } else { Err(format!("{rows:?}")) }
+        if found == expected && rows.len() == expected.len() { Ok(()) } else { Err(format!("{rows:?}")) }
     });
 }
 
@@ -90,17 +90,20 @@ fn servers_come_go_and_hand_over() {
     assert_eq!(set, (true, "Configuration updated!\n".to_owned()));
     let shown = run(agent(), "operator autopilot get-config").1;
     assert!(shown.contains("MaxTrailingLogs = 600\nMinQuorum = 4\nServerStabilizationTime = 2s\n"), "{shown}");
-    let kept = wait("the files' config entries to be in the log", SOON, || {
+    let stored = wait("the files' config entries to be in the log", SOON, || {
         agent().get("/v1/config/proxy-defaults/global").json().map_err(|e| e.to_string())
     });
-    assert_eq!(kept["Config"], json!({"a": 1}));
+    assert_eq!(stored["Config"], json!({"a": 1}));
 
     // Leadership moves to the given server without a failed or lost write.
     let old = federation.leader("dc1");
     let heir = ["dc1-server-1", "dc1-server-2", "dc1-server-3"].into_iter().find(|name| *name != old).unwrap();
-    let (stop, written) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
+    let stop = Arc::new(AtomicBool::new(false));
+    let written = Arc::new(AtomicU64::new(0));
     let writer = {
-        let (stop, written, port) = (Arc::clone(&stop), Arc::clone(&written), agent().http);
+        let stop = Arc::clone(&stop);
+        let written = Arc::clone(&written);
+        let port = agent().http;
         std::thread::spawn(move || {
             while !stop.load(Ordering::SeqCst) {
                 let n = written.load(Ordering::SeqCst);
@@ -111,10 +114,10 @@ fn servers_come_go_and_hand_over() {
         })
     };
     let goes_on = |more| {
-        let wanted = written.load(Ordering::SeqCst) + more;
+        let expected = written.load(Ordering::SeqCst) + more;
         wait("writes to go on", SOON, || match written.load(Ordering::SeqCst) {
-            n if n >= wanted || writer.is_finished() => Ok(()),
-            n => Err(format!("{n} of {wanted}")),
+            n if n >= expected || writer.is_finished() => Ok(()),
+            n => Err(format!("{n} of {expected}")),
         });
     };
     goes_on(20);

@@ -48,7 +48,8 @@ fn touched(path: &Path) -> usize {
 #[test]
 fn a_reload_takes_up_all_that_consul_reloads_or_nothing() {
     let dir = causeway_testkit::harness::Dir::new("reload");
-    let (first, second) = (dir.0.join("first"), dir.0.join("second"));
+    let first = dir.0.join("first");
+    let second = dir.0.join("second");
     let watch =
         |path: &Path| json!([{"type": "key", "key": "k", "args": ["sh", "-c", format!("echo >> {}", path.display())]}]);
     let before = json!({
@@ -87,7 +88,7 @@ fn a_reload_takes_up_all_that_consul_reloads_or_nothing() {
         bad[key] = value;
         bad
     };
-    for (bad, says) in [
+    for (bad, message) in [
         (with("services", json!([{"name": "new"}, {"name": ""}])), "service"),
         (with("checks", json!([{"name": "c2"}])), "check"),
         (with("checks", json!([{"name": "c2", "ttl": "1h", "service_id": "nobody"}])), "nobody"),
@@ -100,12 +101,17 @@ fn a_reload_takes_up_all_that_consul_reloads_or_nothing() {
     ] {
         node.write_config(&config(&node, &bad));
         let refused = node.put("/v1/agent/reload", "");
-        assert!(refused.code == 500 && refused.text().contains(says), "{says}: {} {}", refused.code, refused.text());
-        assert_eq!(services(&node), ["both", "old"], "{says}");
+        assert!(
+            refused.code == 500 && refused.text().contains(message),
+            "{message}: {} {}",
+            refused.code,
+            refused.text()
+        );
+        assert_eq!(services(&node), ["both", "old"], "{message}");
         let own = node.get("/v1/agent/self").json().unwrap();
-        assert_eq!(own["Meta"]["rack"], "1", "{says}");
-        assert_eq!(ttl(&node).unwrap(), Some(5), "{says}");
-        assert!(node.get("/v1/agent/checks").text().contains("\"c1\""), "{says}");
+        assert_eq!(own["Meta"]["rack"], "1", "{message}");
+        assert_eq!(ttl(&node).unwrap(), Some(5), "{message}");
+        assert!(node.get("/v1/agent/checks").text().contains("\"c1\""), "{message}");
     }
     assert_eq!(touched(&second), 0);
     // Invalid JSON, reloaded by signal: the log has the reason.
@@ -131,8 +137,8 @@ fn a_reload_takes_up_all_that_consul_reloads_or_nothing() {
             checks.contains("\"c2\"") && !checks.contains("\"c1\""),
             touched(&second) > 0,
         );
-        let wanted = (vec!["both".to_owned(), "new".to_owned()], json!(2), json!("2"), Some(7), true, true);
-        if seen == wanted { Ok(()) } else { Err(format!("{seen:?}")) }
+        let expected = (vec!["both".to_owned(), "new".to_owned()], json!(2), json!("2"), Some(7), true, true);
+        if seen == expected { Ok(()) } else { Err(format!("{seen:?}")) }
     });
     let ended = touched(&first);
     node.put("/v1/kv/k", "v").ok().unwrap();

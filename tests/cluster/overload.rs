@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use causeway_testkit::harness::{Federation, SOON, wait};
 
 /// Connections of the greedy client: most of the 200 that an agent accepts from one address.
-const GREEDY: u64 = 120;
+const GREEDY_CONNECTIONS: u64 = 120;
 /// Instances in the response that it requests. With 20, one turn of all its connections took longer than a read may on a busy machine.
 const INSTANCES: usize = 5;
 
@@ -46,15 +46,18 @@ fn a_greedy_client_starves_nobody() {
     });
     agent.put("/v1/kv/small", "x").ok().unwrap();
     // Each connection requests the service continuously. The requests differ, since equal ones would share a call.
-    let (stop, answers) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
-    let threads: Vec<_> = (0..GREEDY)
+    let stop = Arc::new(AtomicBool::new(false));
+    let answers = Arc::new(AtomicU64::new(0));
+    let threads: Vec<_> = (0..GREEDY_CONNECTIONS)
         .map(|n| {
-            let (stop, answers, port) = (Arc::clone(&stop), Arc::clone(&answers), agent.http);
+            let stop = Arc::clone(&stop);
+            let answers = Arc::clone(&answers);
+            let port = agent.http;
             std::thread::spawn(move || greedy(port, &format!("/v1/health/service/many?n={n}"), &stop, &answers))
         })
         .collect();
     wait("the greedy client to be served", SOON, || match answers.load(Ordering::Relaxed) {
-        n if n > GREEDY => Ok(()),
+        n if n > GREEDY_CONNECTIONS => Ok(()),
         n => Err(format!("{n} answers")),
     });
     // Responses that the greedy client gets before a modest one gets its own.
@@ -76,8 +79,12 @@ fn a_greedy_client_starves_nobody() {
     }
     // Independent of the machine's speed: one turn answers each greedy connection once, and a client with equal priority waits about one
     // turn. Outliers may have waited for the processor.
-    let (median, most) = (overtaken[20], overtaken[35]);
-    assert!(median < 2 * GREEDY && most < 6 * GREEDY, "so many were answered before a modest client: {overtaken:?}");
+    let median = overtaken[20];
+    let max = overtaken[35];
+    assert!(
+        median < 2 * GREEDY_CONNECTIONS && max < 6 * GREEDY_CONNECTIONS,
+        "so many were answered before a modest client: {overtaken:?}"
+    );
     // The load must not delay gossip either.
     assert!(seen.as_array().is_some_and(|m| m.iter().all(|m| m["Status"] == 1)), "{seen}");
 }

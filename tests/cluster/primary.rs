@@ -6,14 +6,14 @@ use std::process::Command;
 use causeway_testkit::harness::{Node, SOON, StopOnDrop, causeway, http, pause, printed, wait};
 use serde_json::{Value, json};
 
-use super::acl::{get, text, token, two_sites};
+use super::acl::{get, text, token, two_datacenters};
 
 /// The primary datacenter as a node reports it, with the whole response.
 fn primary(node: &Node, root: &str) -> Result<(String, Value), String> {
-    let says = get(node, "/v1/acl/replication", root).json()?;
+    let report = get(node, "/v1/acl/replication", root).json()?;
     // Before any move, the primary gives Consul's response, which does not name it.
-    let named = says["PrimaryDatacenter"].as_str().unwrap_or(&node.dc);
-    Ok((named.to_owned(), says))
+    let named = report["PrimaryDatacenter"].as_str().unwrap_or(&node.dc);
+    Ok((named.to_owned(), report))
 }
 
 fn move_to(node: &Node, root: &str, to: &str, more: &[&str]) -> (bool, String) {
@@ -29,17 +29,18 @@ fn move_to(node: &Node, root: &str, to: &str, more: &[&str]) -> (bool, String) {
 /// acknowledged tokens. A move that fails changes nothing.
 #[test]
 fn the_primary_is_moved_by_a_command_and_nothing_is_lost() {
-    let (mut federation, root) = two_sites("primary", "extend-cache");
+    let (mut federation, root) = two_datacenters("primary", "extend-cache");
     let agents = ["dc1", "dc2"].map(|dc| federation.agent(dc).http);
-    let (one, two) = (federation.agent("dc1"), federation.agent("dc2"));
+    let one = federation.agent("dc1");
+    let two = federation.agent("dc2");
     let (_, reader) = token(one, &root, "reader", "operator = \"write\" acl = \"read\"", &json!({}));
     wait("the copy", SOON, || get(two, "/v1/agent/members", &reader).ok().map(drop));
     for (to, reason) in [("dc9", "dc9"), ("", "-to")] {
-        let (done, says) = move_to(one, &root, to, &[]);
-        assert!(!done && says.contains(reason), "{says}");
+        let (done, report) = move_to(one, &root, to, &[]);
+        assert!(!done && report.contains(reason), "{report}");
     }
-    let (done, says) = move_to(one, &reader, "dc2", &[]);
-    assert!(!done && says.contains("Permission denied"), "{says}");
+    let (done, report) = move_to(one, &reader, "dc2", &[]);
+    assert!(!done && report.contains("Permission denied"), "{report}");
     assert!(move_to(one, &root, "dc1", &[]).0, "where it is already");
     assert_eq!(primary(two, &root).unwrap().0, "dc1");
 
@@ -48,40 +49,45 @@ fn the_primary_is_moved_by_a_command_and_nothing_is_lost() {
     let kept_at = [(); 2].map(|()| std::sync::atomic::AtomicUsize::new(0));
     let made: Vec<(BTreeMap<String, String>, Vec<String>)> = std::thread::scope(|scope| {
         let writers: Vec<_> = (0..2_usize)
-            .map(|site| {
-                let (stop, root, kept_here) = (&stop, &root, &kept_at[site]);
+            .map(|datacenter| {
+                let stop = &stop;
+                let root = &root;
+                let kept_here = &kept_at[datacenter];
                 scope.spawn(move || {
-                    let (mut kept, mut gone) = (BTreeMap::new(), Vec::new());
+                    let mut surviving = BTreeMap::new();
+                    let mut gone = Vec::new();
                     for n in 0_usize.. {
                         if stop.load(std::sync::atomic::Ordering::Relaxed) {
                             break;
                         }
                         pause();
-                        let body = json!({ "Description": format!("of {site}: {n}"), "Policies": [] }).to_string();
+                        let body =
+                            json!({ "Description": format!("of {datacenter}: {n}"), "Policies": [] }).to_string();
                         let headers = [("X-Consul-Token", root.as_str())];
                         let put = |method, path: &str, body: &str| {
-                            http::request_with(agents[site], method, path, &headers, body.as_bytes())
+                            http::request_with(agents[datacenter], method, path, &headers, body.as_bytes())
                         };
                         let Ok(it) = put("PUT", "/v1/acl/token", &body).json() else { continue };
-                        let (id, secret) = (text(&it, "AccessorID"), text(&it, "SecretID"));
+                        let id = text(&it, "AccessorID");
+                        let secret = text(&it, "SecretID");
                         if n % 3 == 0 && put("DELETE", &format!("/v1/acl/token/{id}"), "").code == 200 {
                             gone.push(id);
                         } else if n % 3 != 0 {
-                            kept.insert(id, secret);
-                            kept_here.store(kept.len(), std::sync::atomic::Ordering::Relaxed);
+                            surviving.insert(id, secret);
+                            kept_here.store(surviving.len(), std::sync::atomic::Ordering::Relaxed);
                         }
                     }
-                    (kept, gone)
+                    (surviving, gone)
                 })
             })
             .collect();
         let ends = StopOnDrop(&stop);
         let moved = |to: &str, at: &Node| {
-            let says = wait(&format!("the move to {to}"), SOON, || match move_to(at, &root, to, &[]) {
-                (true, says) if says.contains("primary datacenter now") => Ok(says),
-                (_, says) => Err(says),
+            let report = wait(&format!("the move to {to}"), SOON, || match move_to(at, &root, to, &[]) {
+                (true, report) if report.contains("primary datacenter now") => Ok(report),
+                (_, report) => Err(report),
             });
-            assert!(says.contains(&format!("Set primary_datacenter = {to:?}")), "{says}");
+            assert!(report.contains(&format!("Set primary_datacenter = {to:?}")), "{report}");
         };
         moved("dc2", one);
         wait("both to know", SOON, || match (primary(one, &root)?.0, primary(two, &root)?.0) {
@@ -92,23 +98,24 @@ fn the_primary_is_moved_by_a_command_and_nothing_is_lost() {
         moved("dc1", one);
         moved("dc2", two);
         wait("tokens that were made at both datacenters", SOON, || {
-            let kept = kept_at.each_ref().map(|kept| kept.load(std::sync::atomic::Ordering::Relaxed));
-            if kept.contains(&0) { Err(format!("{kept:?}")) } else { Ok(()) }
+            let surviving = kept_at.each_ref().map(|surviving| surviving.load(std::sync::atomic::Ordering::Relaxed));
+            if surviving.contains(&0) { Err(format!("{surviving:?}")) } else { Ok(()) }
         });
         drop(ends);
         writers.into_iter().map(|writer| writer.join().unwrap()).collect()
     });
-    let counts: Vec<_> = made.iter().map(|(kept, gone)| (kept.len(), gone.len())).collect();
+    let counts: Vec<_> = made.iter().map(|(surviving, gone)| (surviving.len(), gone.len())).collect();
     println!("kept and deleted at each site: {counts:?}");
     let ids = |node: &Node| -> Result<Vec<String>, String> {
         let all = get(node, "/v1/acl/tokens", &root).json()?;
         Ok(all.as_array().unwrap().iter().map(|it| text(it, "AccessorID")).collect())
     };
     wait("the same at both", SOON, || {
-        let (mut here, mut there) = (ids(one)?, ids(two)?);
+        let mut here = ids(one)?;
+        let mut there = ids(two)?;
         here.sort();
         there.sort();
-        let missing = made.iter().flat_map(|(kept, _)| kept.keys()).filter(|id| !here.contains(id)).count();
+        let missing = made.iter().flat_map(|(surviving, _)| surviving.keys()).filter(|id| !here.contains(id)).count();
         let left = made.iter().flat_map(|(_, gone)| gone).filter(|id| here.contains(id)).count();
         match here == there && missing + left == 0 {
             true => Ok(()),
@@ -116,12 +123,12 @@ fn the_primary_is_moved_by_a_command_and_nothing_is_lost() {
         }
     });
     // Replication starts a new term with each move.
-    let says = wait("replication to run", SOON, || {
-        let says = primary(one, &root)?.1;
-        let is = (&says["SourceDatacenter"], &says["Running"], &says["PrimaryTerm"]);
-        if is == (&json!("dc2"), &json!(true), &json!(3)) { Ok(says) } else { Err(says.to_string()) }
+    let report = wait("replication to run", SOON, || {
+        let report = primary(one, &root)?.1;
+        let is = (&report["SourceDatacenter"], &report["Running"], &report["PrimaryTerm"]);
+        if is == (&json!("dc2"), &json!(true), &json!(3)) { Ok(report) } else { Err(report.to_string()) }
     });
-    assert!(says["LagMilliseconds"].is_u64(), "{says}");
+    assert!(report["LagMilliseconds"].is_u64(), "{report}");
     wait("the lag among the metrics", SOON, || {
         let metrics = get(federation.node("dc1-server-1"), "/v1/agent/metrics?format=prometheus", &root).ok()?.text();
         if metrics.contains("causeway_acl_replication_lag_seconds") { Ok(()) } else { Err("none".to_owned()) }
@@ -136,7 +143,8 @@ fn the_primary_is_moved_by_a_command_and_nothing_is_lost() {
         node.kill();
         node.start();
     }
-    let (one, two) = (federation.agent("dc1"), federation.agent("dc2"));
+    let one = federation.agent("dc1");
+    let two = federation.agent("dc2");
     wait("both after a restart", SOON, || match (primary(one, &root)?.0, primary(two, &root)?.0) {
         (a, b) if a == "dc2" && b == "dc2" => Ok(()),
         other => Err(format!("{other:?}")),
@@ -149,21 +157,22 @@ fn the_primary_is_moved_by_a_command_and_nothing_is_lost() {
         node.kill();
     }
     let one = federation.agent("dc1");
-    let (done, says) = move_to(one, &root, "dc1", &[]);
-    assert!(!done, "{says}");
+    let (done, report) = move_to(one, &root, "dc1", &[]);
+    assert!(!done, "{report}");
     assert_eq!(primary(one, &root).unwrap().0, "dc2", "nothing was changed");
     let body = json!({ "Description": "alone" }).to_string();
     assert_ne!(one.request("PUT", "/v1/acl/token", &root, &body).code, 200);
-    let (done, says) = move_to(one, &root, "dc1", &["-force"]);
-    assert!(done && says.contains("dc1 is the primary datacenter now (move 4)"), "{says}");
+    let (done, report) = move_to(one, &root, "dc1", &["-force"]);
+    assert!(done && report.contains("dc1 is the primary datacenter now (move 4)"), "{report}");
     assert_eq!(one.request("PUT", "/v1/acl/token", &root, &body).code, 200);
     for node in federation.nodes.iter_mut().filter(|node| node.dc == "dc2") {
         node.start();
     }
-    let (one, two) = (federation.agent("dc1"), federation.agent("dc2"));
+    let one = federation.agent("dc1");
+    let two = federation.agent("dc2");
     wait("dc2 to be told", SOON, || match move_to(two, &root, "dc1", &["-force"]) {
         (true, _) => Ok(()),
-        (false, says) => Err(says),
+        (false, report) => Err(report),
     });
     wait("dc2 to follow", SOON, || {
         let there = get(two, "/v1/acl/tokens", &root).json()?.to_string();

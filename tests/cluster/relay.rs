@@ -9,18 +9,18 @@ use hickory_proto::rr::RecordType;
 use serde_json::json;
 
 /// Starts dc1 as the hub, and dc2 and dc3 with one address of the hub each. The spokes have no address that could be dialled.
-pub(crate) fn hub_and_spokes(name: &str, ways: impl FnOnce(SocketAddr) -> [SocketAddr; 2]) -> Federation {
+pub(crate) fn hub_and_spokes(name: &str, addresses: impl FnOnce(SocketAddr) -> [SocketAddr; 2]) -> Federation {
     let mut federation = Federation::prepare(name, 3, 1);
-    let ways = ways(SocketAddr::from(([127, 0, 0, 1], federation.node("dc1-gateway").wan)));
+    let addresses = addresses(SocketAddr::from(([127, 0, 0, 1], federation.node("dc1-gateway").wan)));
     let hub = federation.node("dc1-gateway");
     let mut config = hub.config();
     config["gateway"]["advertise"] = json!(["127.0.0.1:1"]);
     config["gateway"]["peers"] = json!([]);
     hub.write_config(&config);
-    for (spoke, way) in ["dc2-gateway", "dc3-gateway"].into_iter().zip(ways) {
+    for (spoke, address) in ["dc2-gateway", "dc3-gateway"].into_iter().zip(addresses) {
         let node = federation.node(spoke);
         node.edit_config(|config| {
-            config["gateway"] = json!({"listen": "none", "lan_port": node.lan, "peers": [way.to_string()]})
+            config["gateway"] = json!({"listen": "none", "lan_port": node.lan, "peers": [address.to_string()]})
         });
     }
     for node in &mut federation.nodes {
@@ -33,7 +33,8 @@ pub(crate) fn hub_and_spokes(name: &str, ways: impl FnOnce(SocketAddr) -> [Socke
 #[test]
 fn spokes_answer_each_other_through_the_hub() {
     let mut federation = hub_and_spokes("relay", |hub| [hub, hub]);
-    let (two, three) = (federation.agent("dc2"), federation.agent("dc3"));
+    let two = federation.agent("dc2");
+    let three = federation.agent("dc3");
     let service = |name: &str, port: u16| format!(r#"{{"Name":"{name}","Address":"127.0.0.9","Port":{port}}}"#);
     two.put("/v1/agent/service/register", &service("db", 52)).ok().unwrap();
     three.put("/v1/agent/service/register", &service("web", 53)).ok().unwrap();
@@ -50,18 +51,19 @@ fn spokes_answer_each_other_through_the_hub() {
 
     // The path is shown, with the reasons against others.
     wait("the way to be shown", SOON, || {
-        let (list, reason) = (two.cli(&["federation", "list"]).1, two.cli(&["federation", "why", "dc3"]).1);
+        let list = two.cli(&["federation", "list"]).1;
+        let reason = two.cli(&["federation", "why", "dc3"]).1;
         let words = ["dc3 is reached by relay via dc1", "* relay via dc1", "it tells no address that could be dialled"];
         let all = list.contains("relay via dc1") && words.iter().all(|word| reason.contains(word));
         if all { Ok(()) } else { Err(format!("{list}\n{reason}")) }
     });
     wait("the way back to be shown", SOON, || {
-        let sites = three.get("/v1/federation/sites").json()?;
-        let dc2 = sites.as_array().into_iter().flatten().find(|s| s["Datacenter"] == "dc2").ok_or("no dc2")?;
+        let datacenters = three.get("/v1/federation/sites").json()?;
+        let dc2 = datacenters.as_array().into_iter().flatten().find(|s| s["Datacenter"] == "dc2").ok_or("no dc2")?;
         let first = &dc2["Candidates"][0];
         let shown = (&dc2["Path"], &first["Via"], &first["Chosen"], &first["Links"]);
-        let wanted = (&json!("relay via dc1"), &json!("dc1"), &json!(true), &json!(2));
-        if shown == wanted { Ok(()) } else { Err(dc2.to_string()) }
+        let expected = (&json!("relay via dc1"), &json!("dc1"), &json!(true), &json!(2));
+        if shown == expected { Ok(()) } else { Err(dc2.to_string()) }
     });
 
     // The hub's gateway dies: DNS still answers for known names, and current reads fail instead of hanging.
@@ -93,11 +95,11 @@ fn each_cable_is_pulled_in_turn() {
             cables[cables.len() - 1].addr
         })
     });
-    let sites = ["dc1", "dc2", "dc3"];
+    let datacenters = ["dc1", "dc2", "dc3"];
     let key = |from: &str, to: &str| federation.agent(from).get(&format!("/v1/kv/own?raw&dc={to}"));
     let name =
         |from: &str, to: &str| federation.agent(from).dig(&format!("{to}-web.service.{to}.consul."), RecordType::SRV);
-    for dc in sites {
+    for dc in datacenters {
         federation.agent(dc).put("/v1/kv/own", dc).ok().unwrap();
         let service = json!({"Name": format!("{dc}-web"), "Address": "127.0.0.9", "Port": 80}).to_string();
         federation.agent(dc).put("/v1/agent/service/register", &service).ok().unwrap();
@@ -112,8 +114,8 @@ fn each_cable_is_pulled_in_turn() {
         }
     };
     let all = |what: &str| {
-        for from in sites {
-            for to in sites {
+        for from in datacenters {
+            for to in datacenters {
                 wait(&format!("{what}: {from} to ask {to}"), SOON, || answers(from, to));
             }
         }

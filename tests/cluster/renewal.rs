@@ -27,7 +27,8 @@ fn aged(certs: &Path, datacenter: &str, kind: Kind) -> (Files, String) {
     };
     let made = authority.issue(&subject, 2, SystemTime::now() - HOUR * 36).unwrap();
     let name = format!("{datacenter}-{}-consul-0", kind.as_str());
-    let (cert, key) = (certs.join(format!("{name}.pem")), certs.join(format!("{name}-key.pem")));
+    let cert = certs.join(format!("{name}.pem"));
+    let key = certs.join(format!("{name}-key.pem"));
     fs::write(&cert, made.cert_pem).unwrap();
     fs::write(&key, &made.key_pem).unwrap();
     (Files { ca: vec![ca], cert: Some(cert), key: Some(key) }, made.key_pem)
@@ -76,7 +77,7 @@ fn certificates_renew_themselves() {
     gateway.put("/v1/agent/reload", "").ok().unwrap();
     wait("a token for another datacenter", SOON, || match admits(gateway) {
         (true, _) => Ok(()),
-        (false, said) => Err(said),
+        (false, output) => Err(output),
     });
     gateway.terminate();
     gateway.start();
@@ -84,7 +85,7 @@ fn certificates_renew_themselves() {
     let gateway = federation.node("dc1-gateway");
     assert!(gateway.log().contains("which is not there: until it is back"), "{}", gateway.log());
     wait("the refusal of a gateway without the key", SOON, || match admits(gateway) {
-        (false, said) if said.contains("this gateway cannot sign certificates") => Ok(()),
+        (false, output) if output.contains("this gateway cannot sign certificates") => Ok(()),
         other => Err(format!("{other:?}")),
     });
 }

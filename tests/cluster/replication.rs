@@ -175,7 +175,8 @@ fn prepared_queries_of_the_primary_are_known_elsewhere() {
         node.start();
     }
     federation.settle();
-    let (primary, copy) = (federation.agent("dc1"), federation.agent("dc2"));
+    let primary = federation.agent("dc1");
+    let copy = federation.agent("dc2");
     let post = |node: &Node, body: &Value| {
         let made =
             causeway_testkit::harness::http::request(node.http, "POST", "/v1/query", body.to_string().as_bytes());
@@ -230,12 +231,12 @@ fn prepared_queries_of_the_primary_are_known_elsewhere() {
 
     copy.put("/v1/agent/service/register", r#"{"Name":"web","Check":{"TTL":"600s"}}"#).ok().unwrap();
     wait("the catalogue of dc2 to be known at dc1", SOON, || {
-        let told = primary.get("/v1/internal/federation").json()?;
-        let sites = told["Sites"].as_array().cloned().unwrap_or_default();
-        let of = |dc: &str| sites.iter().find(|s| s["Datacenter"] == dc).map(|s| s["Catalogue"].clone());
+        let response = primary.get("/v1/internal/federation").json()?;
+        let datacenters = response["Sites"].as_array().cloned().unwrap_or_default();
+        let of = |dc: &str| datacenters.iter().find(|s| s["Datacenter"] == dc).map(|s| s["Catalogue"].clone());
         match of("dc2") {
             Some(c) if c["Services"] == 2 && c["Critical"] == 1 && c["Passing"] == 1 => Ok(()),
-            _ => Err(told.to_string()),
+            _ => Err(response.to_string()),
         }
     });
 }

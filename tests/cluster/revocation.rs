@@ -61,15 +61,20 @@ fn whoever_shows_a_revoked_certificate_is_cut_off_and_nobody_else() {
     }
     federation.settle();
     let at = |name: &str| certs.join(name);
-    let (server, agent, other) = (federation.node("dc1-server-1"), federation.agent("dc1"), federation.agent("dc2"));
+    let server = federation.node("dc1-server-1");
+    let agent = federation.agent("dc1");
+    let other = federation.agent("dc2");
     let ca = at("consul-agent-ca.pem");
     let files = ["dc1-cli-consul-0", "dc1-cli-consul-1"]
         .map(|name| (at(&format!("{name}.pem")), at(&format!("{name}-key.pem"))));
-    let [taken, kept] = files.each_ref().map(|(cert, key)| TlsClient::showing(&ca, cert, key));
-    let (mut held, mut well) = (taken.call(server.wan).unwrap(), kept.call(server.wan).unwrap());
+    let [taken, valid] = files.each_ref().map(|(cert, key)| TlsClient::showing(&ca, cert, key));
+    let mut revoked_connection = taken.call(server.wan).unwrap();
+    let mut well = valid.call(server.wan).unwrap();
     // A blocking query of an agent whose certificate gets revoked.
     assert_eq!(agent.put("/v1/kv/a", "1").code, 200);
-    let (port, index, before) = (agent.http, agent.get("/v1/kv/a").index(), server.calls("Kv/Get"));
+    let port = agent.http;
+    let index = agent.get("/v1/kv/a").index();
+    let before = server.calls("Kv/Get");
     let waiting =
         std::thread::spawn(move || http::request(port, "GET", &format!("/v1/kv/a?index={index}&wait=10m"), b"").code);
     wait("the read that waits", SOON, || {
@@ -78,7 +83,7 @@ fn whoever_shows_a_revoked_certificate_is_cut_off_and_nobody_else() {
 
     let (_program, mut service) = connected(server, other);
     make(&certs, "tls cert revoke dc1-cli-consul-0.pem dc1-client-consul-0.pem dc2-gateway-consul-0.pem");
-    wait("the end of the connection by HTTPS", SOON, || held.ends());
+    wait("the end of the connection by HTTPS", SOON, || revoked_connection.ends());
     assert!(taken.call(server.wan).is_err(), "was let in again");
     well.get("/v1/status/leader").unwrap();
     assert_eq!(waiting.join().unwrap(), 500, "an agent's read went on");

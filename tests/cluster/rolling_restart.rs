@@ -28,10 +28,12 @@ struct Load {
 impl Load {
     /// Starts clients of this agent. Each retries a failed write once.
     fn start(port: u16, clients: usize) -> Self {
-        let (stop, seen) = (Arc::new(AtomicBool::new(false)), Arc::new(Mutex::new(LoadResult::default())));
+        let stop = Arc::new(AtomicBool::new(false));
+        let seen = Arc::new(Mutex::new(LoadResult::default()));
         let threads = (0..clients)
             .map(|client| {
-                let (stop, seen) = (Arc::clone(&stop), Arc::clone(&seen));
+                let stop = Arc::clone(&stop);
+                let seen = Arc::clone(&seen);
                 std::thread::spawn(move || {
                     for n in 0.. {
                         if stop.load(Ordering::SeqCst) {
@@ -57,10 +59,10 @@ impl Load {
     }
 
     fn goes_on(&self, more: usize) {
-        let wanted = self.seen.lock().unwrap().written + more;
+        let expected = self.seen.lock().unwrap().written + more;
         wait("writes to go on", SOON, || match self.seen.lock().unwrap().written {
-            n if n >= wanted => Ok(()),
-            n => Err(format!("{n} of {wanted}")),
+            n if n >= expected => Ok(()),
+            n => Err(format!("{n} of {expected}")),
         });
     }
 
@@ -126,7 +128,8 @@ fn a_rolling_restart_fails_no_write_that_is_asked_for_twice() {
     let load = Load::start(federation.agent("dc1").http, 4);
     load.goes_on(40);
     let before = wait("the term", SOON, || stat(federation.node("dc1-server-1"), "term"));
-    let (mut left, mut handed) = (BTreeSet::from(["dc1-server-1", "dc1-server-2", "dc1-server-3"]), 0);
+    let mut left = BTreeSet::from(["dc1-server-1", "dc1-server-2", "dc1-server-3"]);
+    let mut handed = 0;
     // The leader first, each time: the hardest case.
     while !left.is_empty() {
         let leader = federation.leader("dc1");

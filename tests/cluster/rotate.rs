@@ -10,9 +10,9 @@ use causeway_testkit::harness::{Dir, SOON, causeway, printed, wait, wait_for_log
 use hickory_proto::rr::RecordType;
 use serde_json::Value;
 
-use crate::secure_setup::{Running, agent, ip, shell, told};
+use crate::secure_setup::{Running, agent, documented_text, ip, shell};
 
-/// All configuration files below a folder, with their text.
+/// All configuration files below a directory, with their text.
 fn settings(dir: &Path) -> Vec<(PathBuf, String)> {
     let mut all = Vec::new();
     for path in fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()) {
@@ -26,11 +26,11 @@ fn settings(dir: &Path) -> Vec<(PathBuf, String)> {
 }
 
 /// The gossip key and the tokens in a server's configuration.
-fn secrets(folder: &Path) -> [Vec<String>; 2] {
-    let config: Value = serde_json::from_slice(&fs::read(folder.join("server.json")).unwrap()).unwrap();
+fn secrets(directory: &Path) -> [Vec<String>; 2] {
+    let config: Value = serde_json::from_slice(&fs::read(directory.join("server.json")).unwrap()).unwrap();
     let text = |value: &Value| value.as_str().unwrap().to_owned();
     let tokens = config["acl"]["tokens"].as_object().unwrap().values().map(text);
-    let own = fs::read_to_string(folder.join("token")).unwrap().trim().to_owned();
+    let own = fs::read_to_string(directory.join("token")).unwrap().trim().to_owned();
     [vec![text(&config["encrypt"])], tokens.chain([own]).collect()]
 }
 
@@ -42,7 +42,9 @@ fn secrets_of_all_datacenters_are_replaced_from_one_place() {
         fs::create_dir_all(&place).unwrap();
         place
     };
-    let (bin, one, two) = (place("bin"), place("one"), place("two"));
+    let bin = place("bin");
+    let one = place("one");
+    let two = place("two");
     std::os::unix::fs::symlink(causeway(), bin.join("causeway")).unwrap();
     let create = format!("causeway federation create dc1={}:8443 dc2={}:8443", ip(11), ip(12));
     let made = shell(&bin, &one, &create).output().unwrap();
@@ -63,7 +65,7 @@ fn secrets_of_all_datacenters_are_replaced_from_one_place() {
     let web = agent(&bin, &one, &dir.0, &ip(13), &|line| printed(&cli(line)));
     run("causeway catalog nodes -service web | grep web-1");
     // As docs/deploying.md describes.
-    for line in told("To publish all services and nodes:\n\n```sh\n", "\n```").lines() {
+    for line in documented_text("To publish all services and nodes:\n\n```sh\n", "\n```").lines() {
         run(line);
     }
     let dns = format!("{}:8600", ip(11)).parse().unwrap();
@@ -74,7 +76,7 @@ fn secrets_of_all_datacenters_are_replaced_from_one_place() {
 
     let folders = [one.join("dc1"), two.join("dc2"), dir.0.join("services")];
     let gone = |old: &[String]| {
-        for (path, text) in folders.iter().flat_map(|folder| settings(folder)) {
+        for (path, text) in folders.iter().flat_map(|directory| settings(directory)) {
             assert!(!old.iter().any(|secret| text.contains(secret)), "{} has an old secret", path.display());
         }
     };
@@ -100,8 +102,8 @@ fn secrets_of_all_datacenters_are_replaced_from_one_place() {
     assert!(["dc1", "dc2"].iter().all(|dc| done.contains(&format!("{dc}: {new}"))), "{done}");
     gone(&old(1));
     for token in old(1) {
-        let ask = format!("unset CONSUL_HTTP_TOKEN_FILE; CONSUL_HTTP_TOKEN={token} causeway kv get hello");
-        wait("an old token to be refused", SOON, || match printed(&cli(&ask)) {
+        let script = format!("unset CONSUL_HTTP_TOKEN_FILE; CONSUL_HTTP_TOKEN={token} causeway kv get hello");
+        wait("an old token to be refused", SOON, || match printed(&cli(&script)) {
             text if text.contains("403") => Ok(()),
             text => Err(text),
         });
@@ -129,13 +131,13 @@ fn secrets_of_all_datacenters_are_replaced_from_one_place() {
 }
 
 /// A datacenter of one server, set up by documented commands in a directory of its own.
-pub(super) struct Site {
+pub(super) struct Datacenter {
     server: Running,
     pub(super) bin: PathBuf,
     pub(super) dir: Dir,
 }
 
-impl Site {
+impl Datacenter {
     pub(super) fn start(name: &str, create: &str) -> Self {
         let dir = Dir::new(name);
         let bin = dir.0.join("bin");
@@ -144,9 +146,9 @@ impl Site {
         let made = shell(&bin, &dir.0, create).output().unwrap();
         assert!(made.status.success(), "{}", printed(&made));
         let server = Running::start(&bin, &dir.0, "causeway agent -config-dir dc1");
-        let site = Self { server, bin, dir };
-        site.run("causeway kv put hello world");
-        site
+        let datacenter = Self { server, bin, dir };
+        datacenter.run("causeway kv put hello world");
+        datacenter
     }
 
     /// Runs a command with the operator's credentials. Returns its output, as an error if it failed.
@@ -155,12 +157,12 @@ impl Site {
         if out.status.success() { Ok(printed(&out)) } else { Err(printed(&out)) }
     }
 
-    /// As [`Site::cli`], repeated until it succeeds.
+    /// As [`Datacenter::cli`], repeated until it succeeds.
     pub(super) fn run(&self, line: &str) -> String {
         wait(line, SOON, || self.cli(line).map_err(|reason| format!("{reason}\n{}", self.server.log())))
     }
 
-    /// Prepares the configuration of another machine in a folder with its node name: that of agents, with this token and more keys.
+    /// Prepares the configuration of another machine in a directory with its node name: that of agents, with this token and more keys.
     fn machine(&self, name: &str, token: &Value, more: &Value) -> PathBuf {
         let place = self.dir.0.join(name);
         fs::create_dir_all(place.join("agent")).unwrap();
@@ -189,28 +191,31 @@ fn json(path: &Path) -> Value {
 /// shares that token keeps its rights until an operator gives it a token of its own.
 #[test]
 fn nobody_loses_what_it_needs_by_a_rotation() {
-    let (server, gateway, agent) = (ip(21), ip(22), ip(23));
-    let site = Site::start("rotate-others", &format!("causeway federation create dc1={server}:8443"));
-    let token = json(&site.dir.0.join("dc1/server.json"))["acl"]["tokens"]["agent"].clone();
+    let server = ip(21);
+    let gateway = ip(22);
+    let agent = ip(23);
+    let datacenter = Datacenter::start("rotate-others", &format!("causeway federation create dc1={server}:8443"));
+    let token = json(&datacenter.dir.0.join("dc1/server.json"))["acl"]["tokens"]["agent"].clone();
     let block = serde_json::json!({
         "listen": format!("{gateway}:8443"), "cert_file": "agent/gateway.pem", "key_file": "agent/gateway-key.pem",
         "ca_key_file": "agent/ca-key.pem",
     });
-    let place = site.machine("gate-1", &token, &serde_json::json!({ "gateway": block })).join("agent");
+    let place = datacenter.machine("gate-1", &token, &serde_json::json!({ "gateway": block })).join("agent");
     for (from, to) in [
         ("dc1-gateway-consul-0.pem", "gateway.pem"),
         ("dc1-gateway-consul-0-key.pem", "gateway-key.pem"),
         ("consul-agent-ca-key.pem", "ca-key.pem"),
     ] {
-        fs::copy(site.dir.0.join("dc1").join(from), place.join(to)).unwrap();
+        fs::copy(datacenter.dir.0.join("dc1").join(from), place.join(to)).unwrap();
     }
-    let shares = site.machine("web-1", &token, &serde_json::json!({})).join("agent/agent.json");
-    let (gate, mut web) = (site.launch("gate-1", &gateway), site.launch("web-1", &agent));
+    let shares = datacenter.machine("web-1", &token, &serde_json::json!({})).join("agent/agent.json");
+    let gate = datacenter.launch("gate-1", &gateway);
+    let mut web = datacenter.launch("web-1", &agent);
     for name in ["gate-1", "web-1"] {
-        site.run(&format!("causeway catalog nodes | grep {name}"));
+        datacenter.run(&format!("causeway catalog nodes | grep {name}"));
     }
 
-    let told = wait("the agent to be named", SOON, || match site.cli("causeway federation rotate tokens") {
+    let output = wait("the agent to be named", SOON, || match datacenter.cli("causeway federation rotate tokens") {
         // A busy member may be named as well, since it did not answer in time.
         Err(reason)
             if reason.contains("web-1: it uses a token of the servers, which ends") && !reason.contains("gate-1:") =>
@@ -219,33 +224,33 @@ fn nobody_loses_what_it_needs_by_a_rotation() {
         }
         other => Err(format!("{other:?}\n{}", gate.log())),
     });
-    assert!(told.contains("Its old tokens stay valid"), "{told}");
+    assert!(output.contains("Its old tokens stay valid"), "{output}");
     let still =
         format!("unset CONSUL_HTTP_TOKEN_FILE; CONSUL_HTTP_TOKEN={} causeway catalog nodes", token.as_str().unwrap());
-    assert!(site.run(&still).contains("web-1"), "its token is as good as before");
+    assert!(datacenter.run(&still).contains("web-1"), "its token is as good as before");
     // As the command's output says.
-    let own = site.run("causeway acl token create -node-identity web-1:dc1 -format json");
+    let own = datacenter.run("causeway acl token create -node-identity web-1:dc1 -format json");
     let mut config = json(&shares);
     config["acl"]["tokens"]["agent"] = serde_json::from_str::<Value>(&own).unwrap()["SecretID"].clone();
     fs::write(&shares, config.to_string()).unwrap();
     drop(web);
-    web = site.launch("web-1", &agent);
-    site.run("causeway members | grep 'web-1.*alive'");
-    site.run("causeway federation rotate tokens");
+    web = datacenter.launch("web-1", &agent);
+    datacenter.run("causeway members | grep 'web-1.*alive'");
+    datacenter.run("causeway federation rotate tokens");
     let new = |path: &Path| json(path)["acl"]["tokens"]["agent"].clone();
-    assert_eq!(new(&place.join("agent.json")), new(&site.dir.0.join("dc1/server.json")));
+    assert_eq!(new(&place.join("agent.json")), new(&datacenter.dir.0.join("dc1/server.json")));
     assert_ne!(new(&place.join("agent.json")), token);
-    wait("the old token to be refused", SOON, || match site.cli(&still) {
+    wait("the old token to be refused", SOON, || match datacenter.cli(&still) {
         Err(reason) if reason.contains("403") => Ok(()),
         other => Err(format!("{other:?}")),
     });
 
-    let done = site.run("causeway federation rotate authority");
+    let done = datacenter.run("causeway federation rotate authority");
     assert!(done.contains("dc1: 3 members trust the new authority alone"), "{done}\n{}", web.log());
     let key = |path: PathBuf| fs::read_to_string(path).unwrap().trim().to_owned();
-    assert_eq!(key(place.join("ca-key.pem")), key(site.dir.0.join("dc1/consul-agent-ca-key.pem")));
+    assert_eq!(key(place.join("ca-key.pem")), key(datacenter.dir.0.join("dc1/consul-agent-ca-key.pem")));
     drop(gate);
-    let gate = site.launch("gate-1", &gateway);
+    let gate = datacenter.launch("gate-1", &gateway);
     wait("the gateway to start again", SOON, || match std::net::TcpStream::connect((gateway.as_str(), 8500)) {
         Ok(_) => Ok(()),
         Err(error) => Err(format!("{error}\n{}", gate.log())),
@@ -255,57 +260,61 @@ fn nobody_loses_what_it_needs_by_a_rotation() {
 /// No gateway has the CA key: the command lists the certificates to create, with commands and target files, and continues once they exist.
 #[test]
 fn an_authority_whose_key_is_kept_elsewhere_is_replaced_as_the_command_says() {
-    let site = Site::start("rotate-offline", &format!("causeway federation create -offline-ca dc1={}:8443", ip(31)));
+    let datacenter =
+        Datacenter::start("rotate-offline", &format!("causeway federation create -offline-ca dc1={}:8443", ip(31)));
     let rotate = "causeway federation rotate authority -key consul-agent-ca-key.pem";
-    let told = wait("what is to be done", SOON, || match site.cli(rotate) {
+    let output = wait("what is to be done", SOON, || match datacenter.cli(rotate) {
         Err(reason) if reason.contains("No gateway has the authority's key") => Ok(reason),
-        other => Err(format!("{other:?}\n{}", site.server.log())),
+        other => Err(format!("{other:?}\n{}", datacenter.server.log())),
     });
-    let made = site.dir.0.join("made");
+    let made = datacenter.dir.0.join("made");
     fs::create_dir_all(&made).unwrap();
-    let lines: Vec<&str> = told.lines().map(str::trim).collect();
+    let lines: Vec<&str> = output.lines().map(str::trim).collect();
     let flags = lines.iter().find(|line| line.starts_with("-ca ")).unwrap().replace("-key ", "-key ../");
     let mut count = 0;
     for pair in lines.windows(2).filter(|pair| pair[0].starts_with("causeway tls cert create")) {
-        let out = shell(&site.bin, &made, &format!("{} {flags}", pair[0])).output().unwrap();
+        let out = shell(&datacenter.bin, &made, &format!("{} {flags}", pair[0])).output().unwrap();
         assert!(out.status.success(), "{}", printed(&out));
         let out = printed(&out);
         let files = out.lines().filter_map(|line| line.strip_prefix("==> Saved "));
         let places = pair[1].strip_prefix("for ").unwrap().split(" and ");
         for (file, place) in files.zip(places) {
-            fs::copy(made.join(file), site.dir.0.join(place)).unwrap();
+            fs::copy(made.join(file), datacenter.dir.0.join(place)).unwrap();
             count += 1;
         }
     }
-    assert_eq!(count, 6, "of the server, the gateway and the command line, with their keys: {told}");
-    let done = site.run(rotate);
+    assert_eq!(count, 6, "of the server, the gateway and the command line, with their keys: {output}");
+    let done = datacenter.run(rotate);
     assert!(done.contains("dc1: 1 members trust the new authority alone"), "{done}");
-    site.run("causeway kv get hello");
+    datacenter.run("causeway kv get hello");
 }
 
 /// The gateway of another datacenter has a copy of the old CA key, which the rotation does not replace. Its operators are told while the
 /// rotation waits for them.
 #[test]
 fn a_gateway_that_holds_up_the_rotation_says_so_at_once() {
-    let site =
-        Site::start("rotate-held", &format!("causeway federation create dc1={}:8443 dc2={}:8443", ip(41), ip(42)));
-    let two = site.dir.0.join("two");
+    let datacenter = Datacenter::start(
+        "rotate-held",
+        &format!("causeway federation create dc1={}:8443 dc2={}:8443", ip(41), ip(42)),
+    );
+    let two = datacenter.dir.0.join("two");
     fs::create_dir_all(&two).unwrap();
-    fs::rename(site.dir.0.join("dc2"), two.join("dc2")).unwrap();
-    let (new, copy) = (site.dir.0.join("dc1/consul-agent-ca-key.pem"), two.join("dc2/ca-key.pem"));
+    fs::rename(datacenter.dir.0.join("dc2"), two.join("dc2")).unwrap();
+    let new = datacenter.dir.0.join("dc1/consul-agent-ca-key.pem");
+    let copy = two.join("dc2/ca-key.pem");
     fs::copy(&new, &copy).unwrap();
     let settings = two.join("dc2/server.json");
     let mut config = json(&settings);
     config["gateway"]["ca_key_file"] = "dc2/ca-key.pem".into();
     fs::write(&settings, config.to_string()).unwrap();
-    let second = Running::start(&site.bin, &two, "causeway agent -config-dir dc2");
-    site.run("causeway kv put -datacenter dc2 hello world");
+    let second = Running::start(&datacenter.bin, &two, "causeway agent -config-dir dc2");
+    datacenter.run("causeway kv put -datacenter dc2 hello world");
 
     let rotate = "causeway federation rotate authority";
-    let log = site.dir.0.join("rotation");
+    let log = datacenter.dir.0.join("rotation");
     fs::create_dir_all(&log).unwrap();
-    let mut rotation = Running::start(&site.bin, &log, &format!("sh -c 'cd .. && . dc1/env && exec {rotate}'"));
-    let there = |line: &str| printed(&shell(&site.bin, &two, &format!(". dc2/env && {line}")).output().unwrap());
+    let mut rotation = Running::start(&datacenter.bin, &log, &format!("sh -c 'cd .. && . dc1/env && exec {rotate}'"));
+    let there = |line: &str| printed(&shell(&datacenter.bin, &two, &format!(". dc2/env && {line}")).output().unwrap());
     for line in ["causeway federation status", "causeway federation doctor dc1"] {
         wait("its operators to be told", SOON, || match there(line) {
             text if text.contains("signs with the key of the old certificate authority") => Ok(()),
@@ -325,7 +334,7 @@ fn a_gateway_that_holds_up_the_rotation_says_so_at_once() {
     });
     if !ended.success() {
         // The command timed out: repeat it.
-        site.run(rotate);
+        datacenter.run(rotate);
     }
     wait("nothing to be left to do", SOON, || match there("causeway federation status") {
         text if text.contains("signs with the key") => Err(text),

@@ -86,7 +86,10 @@ fn five_lines_of_the_readme_let_nobody_in_who_does_not_belong() {
         fs::create_dir_all(&place).unwrap();
         place
     };
-    let (bin, one, two, strange) = (place("bin"), place("one"), place("two"), place("strange"));
+    let bin = place("bin");
+    let one = place("one");
+    let two = place("two");
+    let strange = place("strange");
     std::os::unix::fs::symlink(causeway(), bin.join("causeway")).unwrap();
     let run = |dir: &Path, line: &str| shell(&bin, dir, line).output().unwrap();
 
@@ -126,10 +129,10 @@ fn five_lines_of_the_readme_let_nobody_in_who_does_not_belong() {
 
     // Control: the federation's own credentials work.
     let here = |dir: &Path, dc: &str, line: &str| run(dir, &format!(". {dc}/env && {line}"));
-    let ask = |more: &str| {
+    let request = |more: &str| {
         ["dc1", "dc2"].map(|dc| printed(&here(&one, "dc1", &format!("{more} causeway kv get -datacenter {dc} hello"))))
     };
-    assert_eq!(ask("")[1], "world\n");
+    assert_eq!(request("")[1], "world\n");
     wait("dc2 to know its own token", SOON, || match printed(&here(&two, "dc2", "causeway kv get hello")) {
         text if text == "world\n" => Ok(()),
         text => Err(text),
@@ -139,12 +142,16 @@ fn five_lines_of_the_readme_let_nobody_in_who_does_not_belong() {
     // An unknown token, then none.
     let made_up = "unset CONSUL_HTTP_TOKEN_FILE; CONSUL_HTTP_TOKEN=9f2b7c1e-0000-4000-8000-000000000001";
     assert!(
-        ask(made_up).iter().all(|text| text.contains("403") && text.contains("ACL not found")),
+        request(made_up).iter().all(|text| text.contains("403") && text.contains("ACL not found")),
         "{:?}",
-        ask(made_up)
+        request(made_up)
     );
     let none = "unset CONSUL_HTTP_TOKEN_FILE;";
-    assert!(ask(none).iter().all(|text| text.contains("403") && text.contains("Permission denied")), "{:?}", ask(none));
+    assert!(
+        request(none).iter().all(|text| text.contains("403") && text.contains("Permission denied")),
+        "{:?}",
+        request(none)
+    );
     // No certificate, then one of another authority. Plain HTTP is closed.
     let made = run(&strange, &format!("causeway federation create dc3={} dc1={}", at(4), at(1)));
     assert!(made.status.success(), "{}", printed(&made));
@@ -152,7 +159,7 @@ fn five_lines_of_the_readme_let_nobody_in_who_does_not_belong() {
     let file = |name: &str| strange.join(format!("dc1/dc1-cli-consul-0{name}.pem")).display().to_string();
     let other = format!("CONSUL_CLIENT_CERT={} CONSUL_CLIENT_KEY={}", file(""), file("-key"));
     for how in [no_certificate, other.as_str()] {
-        for text in ask(how) {
+        for text in request(how) {
             assert!(!text.contains("world") && !text.contains("403") && text.contains("ertificate"), "{how}: {text}");
         }
     }
@@ -168,7 +175,7 @@ fn five_lines_of_the_readme_let_nobody_in_who_does_not_belong() {
         &format!("causeway agent -config-dir agent -node stranger -bind {0} -client {0}", ip(3)),
     );
     let _other_site = Running::start(&bin, &strange, "causeway agent -config-dir dc3");
-    // Meanwhile a legitimate agent joins, with its folder and a token.
+    // Meanwhile a legitimate agent joins, with its directory and a token.
     let agents = self::agent(&bin, &one, &dir.0, &ip(5), &|line| printed(&here(&one, "dc1", line)));
     for list in ["causeway catalog nodes", "causeway members"] {
         wait("the agent that belongs", SOON, || match printed(&here(&one, "dc1", list)) {
@@ -189,30 +196,30 @@ fn five_lines_of_the_readme_let_nobody_in_who_does_not_belong() {
     });
     let members = printed(&here(&one, "dc1", "causeway members"));
     assert!(!members.contains(&ip(3)) && members.contains(&ip(1)), "{members}");
-    let sites = printed(&here(&one, "dc1", "causeway federation list"));
-    assert!(!sites.contains("dc3") && sites.contains("dc2"), "{sites}");
+    let datacenters = printed(&here(&one, "dc1", "causeway federation list"));
+    assert!(!datacenters.contains("dc3") && datacenters.contains("dc2"), "{datacenters}");
 }
 
 /// The text between two strings in docs/deploying.md.
-pub(super) fn told(from: &str, to: &str) -> String {
+pub(super) fn documented_text(from: &str, to: &str) -> String {
     let page = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/deploying.md")).unwrap();
     page.split_once(from).and_then(|(_, rest)| rest.split_once(to)).unwrap().0.to_owned()
 }
 
-/// Sets up a machine for services as docs/deploying.md describes: the agent's folder, a token for its node and service, and the service's file.
+/// Sets up a machine for services as docs/deploying.md describes: the agent's directory, a token for its node and service, and the service's file.
 pub(super) fn agent(bin: &Path, one: &Path, dir: &Path, ip: &str, cli: &dyn Fn(&str) -> String) -> Running {
     let place = dir.join("services");
     fs::create_dir_all(&place).unwrap();
     fs::rename(one.join("dc1/agent"), place.join("agent")).unwrap();
     // The first one is for the first datacenter.
-    let create = told("each service:\n\n```sh\n", "  #");
+    let create = documented_text("each service:\n\n```sh\n", "  #");
     assert!(create.starts_with("causeway acl token create"), "{create}");
     let made = cli(&format!("{create} -format json"));
     let made: Value = serde_json::from_str(&made).unwrap_or_else(|_| panic!("{made}"));
     change(&place.join("agent/agent.json"), &json!({ "/acl/tokens/agent": made["SecretID"] }));
-    let service = told("```json\n", "```").replace("TOKEN", made["SecretID"].as_str().unwrap());
+    let service = documented_text("```json\n", "```").replace("TOKEN", made["SecretID"].as_str().unwrap());
     fs::write(place.join("agent/web.json"), service).unwrap();
-    // The folder works at any path and from any working directory.
+    // The directory works at any path and from any working directory.
     let elsewhere = dir.join("elsewhere");
     fs::create_dir_all(&elsewhere).unwrap();
     let line = format!("causeway agent -config-dir {}/agent -node web-1 -bind {ip} -client {ip}", place.display());

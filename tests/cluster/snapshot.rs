@@ -13,7 +13,7 @@ fn run(node: &Node, arguments: &[&str]) -> Output {
         .expect("the executable runs")
 }
 
-fn said(output: &Output) -> (bool, String) {
+fn outcome(output: &Output) -> (bool, String) {
     let text = [output.stdout.as_slice(), &output.stderr].concat();
     (output.status.success(), String::from_utf8_lossy(&text).into_owned())
 }
@@ -64,9 +64,9 @@ fn what_was_saved_comes_back() {
     put("/v1/catalog/register", &node);
     let index = federation.agent("dc1").get("/v1/kv/kept").json().unwrap()[0]["ModifyIndex"].clone();
 
-    let saved = said(&run(federation.agent("dc1"), &["snapshot", "save", &file("a.snap")]));
+    let saved = outcome(&run(federation.agent("dc1"), &["snapshot", "save", &file("a.snap")]));
     assert!(saved.0 && saved.1.starts_with("Saved and verified snapshot to index "), "{saved:?}");
-    let inspected = said(&run(federation.agent("dc1"), &["snapshot", "inspect", &file("a.snap")]));
+    let inspected = outcome(&run(federation.agent("dc1"), &["snapshot", "inspect", &file("a.snap")]));
     assert!(inspected.0 && inspected.1.contains("\nIndex        "), "{inspected:?}");
 
     put("/v1/kv/kept", "after");
@@ -80,17 +80,18 @@ fn what_was_saved_comes_back() {
     altered[middle] ^= 0x20;
     for (name, bytes) in [("short", &whole[..whole.len() / 2]), ("altered", &altered), ("rubbish", &b"rubbish"[..])] {
         std::fs::write(file(name), bytes).unwrap();
-        let (done, text) = said(&run(federation.agent("dc1"), &["snapshot", "restore", &file(name)]));
+        let (done, text) = outcome(&run(federation.agent("dc1"), &["snapshot", "restore", &file(name)]));
         assert!(!done && text.contains("Unexpected response code: 500 (fail"), "{name}: {text}");
     }
     everywhere(&federation, "dc1", "kept", Some("after"));
 
     // A blocking query returns when a restore changes its key. It returns at once if the index went backwards, as in Consul.
     let agent = federation.agent("dc1");
-    let (port, now) = (agent.http, agent.get("/v1/kv/kept").index());
+    let port = agent.http;
+    let now = agent.get("/v1/kv/kept").index();
     let waiting =
         std::thread::spawn(move || http::request(port, "GET", &format!("/v1/kv/kept?index={now}&wait=10m"), b""));
-    let restored = said(&run(federation.agent("dc1"), &["snapshot", "restore", &file("a.snap")]));
+    let restored = outcome(&run(federation.agent("dc1"), &["snapshot", "restore", &file("a.snap")]));
     assert_eq!(restored, (true, "Restored snapshot\n".to_owned()));
     let woken = waiting.join().unwrap();
     assert_eq!(woken.json().unwrap()[0]["Value"], "YmVmb3Jl");
@@ -110,7 +111,7 @@ fn what_was_saved_comes_back() {
         .unwrap();
     federation.nodes[victim].kill();
     wait("a leader without it", SOON, || federation.agent("dc1").put("/v1/kv/kept", "later").ok().map(|_| ()));
-    let restored = said(&run(federation.agent("dc1"), &["snapshot", "restore", &file("a.snap")]));
+    let restored = outcome(&run(federation.agent("dc1"), &["snapshot", "restore", &file("a.snap")]));
     assert_eq!(restored, (true, "Restored snapshot\n".to_owned()));
     federation.nodes[victim].start();
     everywhere(&federation, "dc1", "kept", Some("before"));
@@ -126,7 +127,7 @@ fn what_was_saved_comes_back() {
         node.write_config(&config);
         node.put("/v1/agent/reload", "").ok().unwrap();
     }
-    let restored = said(&run(agent, &["snapshot", "restore", "-datacenter=dc2", &file("a.snap")]));
+    let restored = outcome(&run(agent, &["snapshot", "restore", "-datacenter=dc2", &file("a.snap")]));
     assert_eq!(restored, (true, "Restored snapshot\n".to_owned()));
     everywhere(&federation, "dc2", "kept", Some("before"));
     let put = federation.agent("dc2").put("/v1/kv/kept", "on").ok();

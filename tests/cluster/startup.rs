@@ -35,7 +35,7 @@ fn base(dir: &Path) -> Value {
     })
 }
 
-fn refused(dir: &Path, config: &Value, wanted: &[&str]) {
+fn refused(dir: &Path, config: &Value, expected: &[&str]) {
     let path = dir.join("x.json");
     fs::write(&path, config.to_string()).unwrap();
     let before = listing(&dir.join("data"));
@@ -44,7 +44,7 @@ fn refused(dir: &Path, config: &Value, wanted: &[&str]) {
     assert!(!out.status.success(), "it started: {config}");
     let lines: Vec<&str> = text.lines().filter(|l| !l.is_empty()).collect();
     assert_eq!(lines.len(), 1, "one line: {text}");
-    for word in wanted {
+    for word in expected {
         assert!(text.contains(word), "{word:?} is not in {text:?}");
     }
     assert_eq!(listing(&dir.join("data")), before, "the data directory was touched");
@@ -104,7 +104,7 @@ fn systemd_is_told_when_the_agent_is_ready_and_when_it_stops() {
     let socket = UnixDatagram::bind(dir.0.join("notify")).unwrap();
     socket.set_read_timeout(Some(SOON)).unwrap();
     let mut buffer = [0; 64];
-    let mut told = || {
+    let mut notification = || {
         let length = socket.recv(&mut buffer).unwrap();
         String::from_utf8_lossy(&buffer[..length]).into_owned()
     };
@@ -118,11 +118,11 @@ fn systemd_is_told_when_the_agent_is_ready_and_when_it_stops() {
         .stderr(Stdio::null())
         .spawn()
         .unwrap();
-    assert_eq!(told(), "READY=1");
+    assert_eq!(notification(), "READY=1");
     let http = base_port(&config, "http");
     std::net::TcpStream::connect(("127.0.0.1", http)).expect("the API listens once systemd is told so");
     drop(child.stdin.take());
-    assert_eq!(told(), "STOPPING=1");
+    assert_eq!(notification(), "STOPPING=1");
     child.wait().unwrap();
 }
 
@@ -133,14 +133,15 @@ fn base_port(config: &Path, name: &str) -> u16 {
 
 #[test]
 fn a_data_directory_of_another_node_or_a_damaged_one_is_refused_untouched() {
-    let mut site = Federation::start("datadir", 1, 1);
-    let server = site.nodes.iter().position(|n| n.part == Part::Server).unwrap();
-    let (dir, config_path) = (site.nodes[server].dir.clone(), site.nodes[server].config_path());
+    let mut federation = Federation::start("datadir", 1, 1);
+    let server = federation.nodes.iter().position(|n| n.part == Part::Server).unwrap();
+    let dir = federation.nodes[server].dir.clone();
+    let config_path = federation.nodes[server].config_path();
     for i in 0..50 {
-        site.agent("dc1").put(&format!("/v1/kv/fill/{i}"), "some text that fills the log").ok().unwrap();
+        federation.agent("dc1").put(&format!("/v1/kv/fill/{i}"), "some text that fills the log").ok().unwrap();
     }
-    site.agent("dc1").put("/v1/kv/kept", "yes").ok().unwrap();
-    site.nodes[server].kill();
+    federation.agent("dc1").put("/v1/kv/kept", "yes").ok().unwrap();
+    federation.nodes[server].kill();
     let config: Value = serde_json::from_slice(&fs::read(&config_path).unwrap()).unwrap();
 
     let mut other = config.clone();
@@ -165,17 +166,17 @@ fn a_data_directory_of_another_node_or_a_damaged_one_is_refused_untouched() {
     fs::write(dir.join("data/node-id"), "garbage").unwrap();
     refused(&dir, &config, &["node-id"]);
     fs::write(dir.join("data/node-id"), id).unwrap();
-    site.nodes[server].start();
+    federation.nodes[server].start();
     wait("the server with its data", SOON, || {
-        let answer = site.agent("dc1").get("/v1/kv/kept?raw").ok()?;
+        let answer = federation.agent("dc1").get("/v1/kv/kept?raw").ok()?;
         if answer.text() == "yes" { Ok(()) } else { Err(answer.text()) }
     });
 }
 
 #[test]
 fn two_processes_never_share_a_data_directory() {
-    let site = Federation::start("shared", 1, 1);
-    let server = site.nodes.iter().find(|n| n.part == Part::Server).unwrap();
+    let federation = Federation::start("shared", 1, 1);
+    let server = federation.nodes.iter().find(|n| n.part == Part::Server).unwrap();
     let mut config = server.config();
     config["ports"] = json!({"dns": free_port(), "http": free_port(), "serf_lan": free_port(), "server": free_port()});
     let path = server.dir.join("second.json");
@@ -195,17 +196,17 @@ fn relative_paths_are_looked_for_where_an_agent_would() {
     fs::write(dir.0.join("settings.json"), settings.to_string()).unwrap();
     let validate = |place: &Path, settings: &str| {
         let out = Command::new(causeway()).args(["validate", settings]).current_dir(place).output().unwrap();
-        let said = String::from_utf8_lossy(&out.stderr).into_owned();
-        assert!(out.status.success(), "{said}");
-        said
+        let output = String::from_utf8_lossy(&out.stderr).into_owned();
+        assert!(out.status.success(), "{output}");
+        output
     };
-    let said = validate(&dir.0, "settings.json");
-    assert!(!said.contains("not there"), "{said}");
+    let output = validate(&dir.0, "settings.json");
+    assert!(!output.contains("not there"), "{output}");
     let elsewhere = dir.0.join("elsewhere");
     fs::create_dir_all(&elsewhere).unwrap();
-    let said = validate(&elsewhere, "../settings.json");
+    let output = validate(&elsewhere, "../settings.json");
     let place = format!(" in {}: ", elsewhere.canonicalize().unwrap().display());
-    assert!(said.contains("which are not there: consul-agent-ca.pem") && said.contains(&place), "{said}");
+    assert!(output.contains("which are not there: consul-agent-ca.pem") && output.contains(&place), "{output}");
 }
 
 /// Published configuration files for Consul work unchanged.
@@ -238,7 +239,9 @@ fn configurations_from_the_field_work() {
     let out = Command::new(causeway()).arg("validate").arg(&config).output().unwrap();
     assert!(out.status.success(), "{}", String::from_utf8_lossy(&out.stderr));
     let mut node = causeway_testkit::harness::Node::new("field", "foo", Part::Agent, &dir.0);
-    let (http, dns, serf) = (node.http.to_string(), node.dns.to_string(), node.serf.to_string());
+    let http = node.http.to_string();
+    let dns = node.dns.to_string();
+    let serf = node.serf.to_string();
     let child = Command::new(causeway())
         .args([
             "agent",
@@ -295,8 +298,8 @@ fn scripts_run_only_where_the_configuration_says_so() {
     let text = "Scripts are disabled on this agent; to enable, configure 'enable_script_checks' or 'enable_local_script_checks' to true";
     node.write_config(&of(&node, check.clone()));
     let out = agent(&node.config_path());
-    let said = String::from_utf8_lossy(&out.stderr).into_owned();
-    assert!(!out.status.success() && said.contains(text), "{said}");
+    let output = String::from_utf8_lossy(&out.stderr).into_owned();
+    assert!(!out.status.success() && output.contains(text), "{output}");
 
     // `enable_local_script_checks`: allowed in files, refused over the API.
     let mut local = check;
@@ -362,7 +365,8 @@ fn start_on_consuls_directory(consul: Option<String>) {
     let etc = dir.0.join("consul.d");
     fs::create_dir_all(&etc).unwrap();
     let [dns, http, serf, server] = [0; 4].map(|_| free_port());
-    let (data, socket) = (dir.0.join("data"), dir.0.join("http.sock"));
+    let data = dir.0.join("data");
+    let socket = dir.0.join("http.sock");
     let file = |name: &str, text: String| fs::write(etc.join(name), text).unwrap();
     file(
         "consul.hcl",

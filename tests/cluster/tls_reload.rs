@@ -16,7 +16,7 @@ use rustls::version::{TLS12, TLS13};
 use rustls::{CipherSuite, ClientConfig, ClientConnection, RootCertStore, StreamOwned, SupportedProtocolVersion};
 use serde_json::{Value, json};
 
-const ANY: &[&SupportedProtocolVersion] = &[&TLS13, &TLS12];
+const ALL_VERSIONS: &[&SupportedProtocolVersion] = &[&TLS13, &TLS12];
 const ONLY_12: &[&SupportedProtocolVersion] = &[&TLS12];
 const ONLY_13: &[&SupportedProtocolVersion] = &[&TLS13];
 
@@ -34,7 +34,7 @@ pub(super) struct TlsClient<'a> {
 impl<'a> TlsClient<'a> {
     /// With this client certificate and any version.
     pub(super) fn showing(ca: &'a Path, cert: &'a Path, key: &'a Path) -> Self {
-        Self { ca, own: Some((cert, key)), versions: ANY, suite: None }
+        Self { ca, own: Some((cert, key)), versions: ALL_VERSIONS, suite: None }
     }
 
     pub(super) fn call(&self, port: u16) -> Result<TlsConnection, String> {
@@ -86,7 +86,8 @@ impl<'a> TlsClient<'a> {
 impl TlsConnection {
     pub(super) fn get(&mut self, path: &str) -> Result<String, String> {
         write!(self.0, "GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n").map_err(|e| e.to_string())?;
-        let (mut head, mut byte) = (Vec::new(), [0]);
+        let mut head = Vec::new();
+        let mut byte = [0];
         while !head.ends_with(b"\r\n\r\n") {
             self.0.read_exact(&mut byte).map_err(|e| e.to_string())?;
             head.extend(byte);
@@ -150,9 +151,11 @@ fn a_reload_takes_up_tls_and_drops_no_connection() {
         node.start();
     }
     federation.settle();
-    let (server, agent) = (federation.node("dc1-server-1"), federation.agent("dc1"));
-    let (https, ca) = (server.wan, at("consul-agent-ca.pem"));
-    let anyone = || TlsClient { ca: &ca, own: None, versions: ANY, suite: None };
+    let server = federation.node("dc1-server-1");
+    let agent = federation.agent("dc1");
+    let https = server.wan;
+    let ca = at("consul-agent-ca.pem");
+    let anyone = || TlsClient { ca: &ca, own: None, versions: ALL_VERSIONS, suite: None };
     let old = || TlsClient { versions: ONLY_12, ..anyone() };
     let aes = || TlsClient { suite: Some(CipherSuite::TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256), ..old() };
     let chacha = || TlsClient { suite: Some(CipherSuite::TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256), ..old() };
@@ -160,7 +163,7 @@ fn a_reload_takes_up_tls_and_drops_no_connection() {
     let known = || TlsClient { own: Some((&client, &client_key)), ..anyone() };
 
     // Open during the whole test: an HTTPS connection, and a blocking query of an agent.
-    let mut held = anyone().call(https).unwrap();
+    let mut connection = anyone().call(https).unwrap();
     assert_eq!(agent.put("/v1/kv/waits", "1").code, 200);
     let index = agent.get("/v1/kv/waits").index();
     let port = agent.http;
@@ -199,7 +202,8 @@ fn a_reload_takes_up_tls_and_drops_no_connection() {
     rpc(TlsClient { versions: ONLY_13, ..known() }).unwrap();
 
     // Another certificate in another file; then one for HTTPS only, which RPC does not present.
-    let (second, second_key) = (at("dc1-server-consul-1.pem"), at("dc1-server-consul-1-key.pem"));
+    let second = at("dc1-server-consul-1.pem");
+    let second_key = at("dc1-server-consul-1-key.pem");
     assert_eq!(anyone().call(https).unwrap().shown(), der(&at("dc1-server-consul-0.pem")));
     change(server, &json!({"cert_file": second, "key_file": second_key}));
     server.put("/v1/agent/reload", "").ok().unwrap();
@@ -217,7 +221,8 @@ fn a_reload_takes_up_tls_and_drops_no_connection() {
     make(&next, "tls ca create");
     make(&next, "tls cert create -server -dc dc1");
     make(&next, "tls cert create -client -dc dc1");
-    let (new_ca, both) = (next.join("consul-agent-ca.pem"), next.join("both.pem"));
+    let new_ca = next.join("consul-agent-ca.pem");
+    let both = next.join("both.pem");
     fs::write(&both, [fs::read(&ca).unwrap(), fs::read(&new_ca).unwrap()].concat()).unwrap();
     let of = |kind: &str, ca: &Path| {
         json!({"ca_file": ca, "cert_file": next.join(format!("dc1-{kind}-consul-0.pem")),
@@ -236,14 +241,15 @@ fn a_reload_takes_up_tls_and_drops_no_connection() {
         assert_eq!(agent.get("/v1/kv/waits?raw&consistent").text(), "1");
     }
     refused(known().call(https), "a certificate of the authority that went");
-    let (new_client, new_key) = (next.join("dc1-client-consul-0.pem"), next.join("dc1-client-consul-0-key.pem"));
+    let new_client = next.join("dc1-client-consul-0.pem");
+    let new_key = next.join("dc1-client-consul-0-key.pem");
     let of_new = || TlsClient { ca: &new_ca, own: Some((&new_client, &new_key)), ..anyone() };
     assert_eq!(of_new().call(https).unwrap().shown(), der(&next.join("dc1-server-consul-0.pem")));
 
     // An invalid setting is refused together with all other changes of the file.
     let ttl = |node: &Node| node.lookup("dc1-server-1.node.consul.", RecordType::A).ttl;
     let good = server.config();
-    for (bad, wanted) in [
+    for (bad, expected) in [
         (json!({"key_file": second_key}), "does not belong to the certificate"),
         (json!({"ca_file": at("nothing.pem")}), "cannot be read"),
         (json!({"cert_file": new_client, "key_file": new_key}), "server.dc1.consul is needed"),
@@ -255,7 +261,7 @@ fn a_reload_takes_up_tls_and_drops_no_connection() {
         change(server, &json!({"dns_config": {"node_ttl": "9s"}, "verify_incoming": false}));
         change(server, &bad);
         let answer = server.put("/v1/agent/reload", "");
-        assert!(answer.code == 500 && answer.text().contains(wanted), "{bad}: {} {}", answer.code, answer.text());
+        assert!(answer.code == 500 && answer.text().contains(expected), "{bad}: {} {}", answer.code, answer.text());
         assert_eq!(ttl(server), Some(5), "{bad}: a part of it was taken up");
         refused(TlsClient { ca: &new_ca, ..anyone() }.call(https), "verify_incoming of a refused file");
         of_new().call(https).unwrap();
@@ -273,7 +279,7 @@ fn a_reload_takes_up_tls_and_drops_no_connection() {
     });
 
     // The connections from the start are still open.
-    assert!(held.get("/v1/status/leader").unwrap().contains("127.0.0.1"));
+    assert!(connection.get("/v1/status/leader").unwrap().contains("127.0.0.1"));
     assert_eq!(agent.put("/v1/kv/waits", "2").code, 200);
     let answer = waiting.join().unwrap();
     assert_eq!((answer.code, answer.text().as_str()), (200, "2"));
@@ -287,7 +293,8 @@ fn checks_trust_the_authority_that_the_environment_names() {
     let dir = Dir::new("cert-file");
     make(&dir.0, "tls ca create");
     make(&dir.0, "tls cert create -server");
-    let (ca, https) = (dir.0.join("consul-agent-ca.pem"), free_port());
+    let ca = dir.0.join("consul-agent-ca.pem");
+    let https = free_port();
     let start = |name: &str, more: &Value, env: &[(String, String)]| {
         let mut node = Node::new(name, "dc1", Part::Agent, &dir.0);
         let mut ports = json!({"http": node.http, "dns": node.dns, "serf_lan": node.serf});

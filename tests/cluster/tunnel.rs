@@ -16,7 +16,8 @@ fn service() -> (u16, mpsc::Receiver<Result<(), ErrorKind>>) {
     let (ended, ends) = mpsc::channel();
     std::thread::spawn(move || {
         for stream in listener.incoming() {
-            let (mut stream, ended) = (stream.unwrap(), ended.clone());
+            let mut stream = stream.unwrap();
+            let ended = ended.clone();
             std::thread::spawn(move || {
                 let mut from = stream.try_clone().unwrap();
                 let result = std::io::copy(&mut from, &mut stream).and_then(|_| stream.write_all(b"bye"));
@@ -57,7 +58,7 @@ fn connect(at: Ipv4Addr, port: u16) -> TcpStream {
     stream
 }
 
-fn ask(stream: &mut TcpStream, words: &[u8]) -> std::io::Result<()> {
+fn echo(stream: &mut TcpStream, words: &[u8]) -> std::io::Result<()> {
     stream.write_all(words)?;
     let mut answer = vec![0; words.len()];
     stream.read_exact(&mut answer)?;
@@ -88,14 +89,14 @@ fn programs_connect_to_services_that_another_datacenter_exports() {
         wait("the virtual address by HTTP", SOON, || {
             let found = near.get(&format!("/v1/{path}/service/db?dc=dc2")).json()?;
             let tagged = found.pointer(key).unwrap_or(&Value::Null);
-            let wanted = json!({"Address": at.to_string(), "Port": port});
-            if tagged["virtual"] == wanted { Ok(()) } else { Err(found.to_string()) }
+            let expected = json!({"Address": at.to_string(), "Port": port});
+            if tagged["virtual"] == expected { Ok(()) } else { Err(found.to_string()) }
         });
     }
 
     // Half-close in both directions.
     let mut stream = connect(at, port);
-    ask(&mut stream, b"select 1").unwrap();
+    echo(&mut stream, b"select 1").unwrap();
     stream.shutdown(Shutdown::Write).unwrap();
     let mut rest = Vec::new();
     stream.read_to_end(&mut rest).unwrap();
@@ -130,7 +131,7 @@ fn programs_connect_to_services_that_another_datacenter_exports() {
 
     // A reset is forwarded to the other end.
     let mut stream = connect(at, port);
-    ask(&mut stream, b"begin").unwrap();
+    echo(&mut stream, b"begin").unwrap();
     // Closing a socket with unread bytes sends a reset.
     stream.write_all(b"rollback").unwrap();
     wait("the answer to lie there", SOON, || match stream.peek(&mut [0; 8]) {
@@ -143,7 +144,7 @@ fn programs_connect_to_services_that_another_datacenter_exports() {
     // A connection survives the restart of both datacenters' gateways.
     let mut stream = wait("a flow that ends at the agent beside the service", SOON, || {
         let mut stream = connect(at, port);
-        ask(&mut stream, b"before").unwrap();
+        echo(&mut stream, b"before").unwrap();
         let figures = federation.agent("dc2").get("/v1/agent/metrics?format=prometheus").text();
         let open = figures.lines().find(|line| line.starts_with("causeway_flows_open") && line.contains("service"));
         open.map(|_| stream).ok_or_else(|| "none".to_owned())
@@ -157,26 +158,26 @@ fn programs_connect_to_services_that_another_datacenter_exports() {
         stream.read_exact(&mut answer).unwrap();
         assert_eq!(&answer, b"meanwhile");
     }
-    ask(&mut stream, b"after").unwrap();
+    echo(&mut stream, b"after").unwrap();
 
     // A node has a virtual address of its own with all exported ports, and keeps it when the agent restarts.
     let near = federation.agent("dc1");
     let node = resolved(near, "dc2-agent.node.dc2.consul.", true);
     resolved(near, "dc2-gateway.node.dc2.consul.", false);
-    ask(&mut connect(node, port), b"select 1").unwrap();
-    ask(&mut connect(node, further), b"join").unwrap();
+    echo(&mut connect(node, port), b"select 1").unwrap();
+    echo(&mut connect(node, further), b"join").unwrap();
     let near = federation.node_mut("dc1-agent");
     near.terminate();
     near.start();
     wait("the address to be served again", SOON, || {
         let mut stream = TcpStream::connect((node, further)).map_err(|e| e.to_string())?;
         stream.set_read_timeout(Some(SOON)).unwrap();
-        ask(&mut stream, b"join again").map_err(|e| e.to_string())
+        echo(&mut stream, b"join again").map_err(|e| e.to_string())
     });
     let mut stream = wait("the service's address", SOON, || {
         let mut stream = TcpStream::connect((at, port)).map_err(|e| e.to_string())?;
         stream.set_read_timeout(Some(SOON)).unwrap();
-        ask(&mut stream, b"select 1").map_err(|e| e.to_string()).map(|()| stream)
+        echo(&mut stream, b"select 1").map_err(|e| e.to_string()).map(|()| stream)
     });
 
     // Withdrawn exports close open connections and refuse new ones.
@@ -192,7 +193,7 @@ fn programs_connect_to_services_that_another_datacenter_exports() {
 
     // Without a healthy instance, connections are refused at once instead of accepted and dropped.
     let web = resolved(near, "web.service.dc2.consul.", true);
-    ask(&mut connect(web, port), b"GET /").unwrap();
+    echo(&mut connect(web, port), b"GET /").unwrap();
     federation.agent("dc2").put("/v1/agent/service/deregister/web", "").ok().unwrap();
     wait("connections to be refused", SOON, || match TcpStream::connect((web, port)) {
         Err(error) if error.kind() == ErrorKind::ConnectionRefused => Ok(()),
@@ -222,6 +223,6 @@ fn agents_with_certificates_of_the_servers_reach_other_datacenters() {
     wait("an answer of the service", SOON, || {
         let mut stream = TcpStream::connect((at, port)).map_err(|e| e.to_string())?;
         stream.set_read_timeout(Some(SOON)).unwrap();
-        ask(&mut stream, b"select 1").map_err(|e| e.to_string())
+        echo(&mut stream, b"select 1").map_err(|e| e.to_string())
     });
 }

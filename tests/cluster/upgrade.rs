@@ -90,7 +90,7 @@ fn is_whole(agent: &Node) {
 }
 
 /// Nodes whose data is archived.
-const KEPT: [&str; 3] = ["dc1-server-1", "dc1-gateway", "dc1-agent"];
+const ARCHIVED_NODES: [&str; 3] = ["dc1-server-1", "dc1-gateway", "dc1-agent"];
 
 fn archive() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/upgrade/0.1.0.tar.gz")
@@ -98,16 +98,17 @@ fn archive() -> PathBuf {
 
 fn tar(arguments: &[&str], archive: &Path, dir: &Path) {
     // Paths to pack; unpacking takes everything.
-    let kept = if arguments.contains(&"-c") { KEPT.map(|name| format!("{name}/data")).to_vec() } else { Vec::new() };
+    let paths =
+        if arguments.contains(&"-c") { ARCHIVED_NODES.map(|name| format!("{name}/data")).to_vec() } else { Vec::new() };
     let mut command = Command::new("tar");
-    command.args(arguments).arg("-f").arg(archive).arg("-C").arg(dir).args(kept);
+    command.args(arguments).arg("-f").arg(archive).arg("-C").arg(dir).args(paths);
     assert!(command.status().unwrap().success());
 }
 
 #[test]
 fn data_of_the_first_release_opens_whole() {
     let mut federation = prepare("old-data", 1);
-    federation.nodes.retain(|node| KEPT.contains(&node.name.as_str()));
+    federation.nodes.retain(|node| ARCHIVED_NODES.contains(&node.name.as_str()));
     tar(&["-x", "-z"], &archive(), &federation.dir.0);
     federation.nodes.iter_mut().for_each(Node::start);
     federation.settle();
@@ -167,10 +168,15 @@ struct Load {
 
 impl Load {
     fn start(name: &str, home: &Node, abroad: &Node) -> Self {
-        let (stop, seen) = (Arc::new(AtomicBool::new(false)), Arc::new(Mutex::new(LoadResult::default())));
-        let (here, there, dns) = (home.http, abroad.http, home.dns);
+        let stop = Arc::new(AtomicBool::new(false));
+        let seen = Arc::new(Mutex::new(LoadResult::default()));
+        let here = home.http;
+        let there = abroad.http;
+        let dns = home.dns;
         let clients = (0..3).map(|client| {
-            let (stop, seen, name) = (Arc::clone(&stop), Arc::clone(&seen), name.to_owned());
+            let stop = Arc::clone(&stop);
+            let seen = Arc::clone(&seen);
+            let name = name.to_owned();
             std::thread::spawn(move || {
                 for n in 0.. {
                     if stop.load(Ordering::SeqCst) {
@@ -208,10 +214,10 @@ impl Load {
     }
 
     fn goes_on(&self) {
-        let wanted = self.seen.lock().unwrap().written + 30;
+        let expected = self.seen.lock().unwrap().written + 30;
         wait("the load to go on", SOON, || match self.seen.lock().unwrap().written {
-            n if n >= wanted => Ok(()),
-            n => Err(format!("{n} of {wanted}")),
+            n if n >= expected => Ok(()),
+            n => Err(format!("{n} of {expected}")),
         });
     }
 
@@ -263,12 +269,12 @@ fn what_is_registered_beside_an_earlier_release_is_whole_after_its_upgrade() {
     federation.node_mut("dc1-server-1").program = Some(program.clone());
     federation.nodes.iter_mut().for_each(Node::start);
     federation.settle();
-    let has_ports = |federation: &Federation, wanted: usize| {
-        wait(&format!("web with {wanted} named ports"), SOON, || {
+    let has_ports = |federation: &Federation, expected: usize| {
+        wait(&format!("web with {expected} named ports"), SOON, || {
             let found = federation.agent("dc1").get("/v1/catalog/service/web").json()?;
             let ports = |web: &Value| web["ServicePorts"].as_array().map_or(0, Vec::len);
             let all: Vec<usize> = found.as_array().into_iter().flatten().map(ports).collect();
-            if all == [wanted] { Ok(()) } else { Err(found.to_string()) }
+            if all == [expected] { Ok(()) } else { Err(found.to_string()) }
         });
     };
     let named = r#""Ports": [{"Name": "http", "Port": 80, "Default": true}]"#;
@@ -356,7 +362,8 @@ fn nodes_are_upgraded_one_by_one_and_back_under_load() {
         federation.settle();
         // The clients of an agent have to wait for it. All others keep finding its services.
         let name = &format!("{name}-agents");
-        let (home, abroad) = (federation.node("dc1-server-1"), federation.node("dc2-server-1"));
+        let home = federation.node("dc1-server-1");
+        let abroad = federation.node("dc2-server-1");
         web(home, "dc2");
         let load = Load::start(name, home, abroad);
         for agent in ["dc2-agent", "dc1-agent"] {

@@ -13,8 +13,8 @@ use hickory_proto::rr::rdata::opt::{EdnsCode, EdnsOption};
 use hickory_proto::rr::{Name, RecordType};
 use serde_json::json;
 
-const WEB: &str = "/v1/health/service/web?dc=dc2";
-const CUT: &str = "Remote DC has no server currently reachable: no link to dc2 for ";
+const WEB_PATH: &str = "/v1/health/service/web?dc=dc2";
+const NO_LINK_ERROR: &str = "Remote DC has no server currently reachable: no link to dc2 for ";
 
 /// A DNS response: code, TTLs, and the extended DNS error (RFC 8914) with its text.
 struct DnsResponse {
@@ -77,12 +77,13 @@ fn remote_answers_cost_one_stream_come_in_one_way_and_go_on_through_a_cut() {
         node.launch(if node.name == "dc2-gateway" { "debug" } else { "warn" });
     }
     federation.settle();
-    let (here, there) = (federation.agent("dc1"), federation.node("dc2-server-1"));
+    let here = federation.agent("dc1");
+    let there = federation.node("dc2-server-1");
     register(there, 0);
 
     // All three agents of the datacenter share one stream for each topic.
-    let asking: Vec<&Node> = federation.nodes.iter().filter(|n| n.dc == "dc1").collect();
-    for node in &asking {
+    let requesters: Vec<&Node> = federation.nodes.iter().filter(|n| n.dc == "dc1").collect();
+    for node in &requesters {
         wait("the remote service by DNS", SOON, || {
             match node.dig("web.service.dc2.consul.", RecordType::SRV)?.ports() {
                 ports if ports == [1000] => Ok(()),
@@ -92,17 +93,18 @@ fn remote_answers_cost_one_stream_come_in_one_way_and_go_on_through_a_cut() {
     }
     let gateway = federation.node("dc1-gateway");
     wait("views shared at the gateway", SOON, || {
-        let (views, all) =
-            (metric(gateway, "causeway_gateway_views "), metric(gateway, "causeway_gateway_view_subscribers "));
+        let views = metric(gateway, "causeway_gateway_views ");
+        let all = metric(gateway, "causeway_gateway_view_subscribers ");
         // The service and the list of names, which the first query needs; three subscribers each.
         if (views, all) == (Some(2.0), Some(6.0)) { Ok(()) } else { Err(format!("{views:?} {all:?}")) }
     });
 
     // A change is pushed to a view and to a blocking query, even while nothing from dc1 reaches dc2.
-    let index = here.get(WEB).ok().unwrap().index();
+    let index = here.get(WEB_PATH).ok().unwrap().index();
     // Other calls cross the link as well, so this one is recognised by its trace.
     let trace = "0af7651916cd43dd8448eb211c80319c";
-    let (path, parent) = (format!("{WEB}&index={index}&wait=10m"), format!("00-{trace}-b7ad6b7169203331-01"));
+    let path = format!("{WEB_PATH}&index={index}&wait=10m");
+    let parent = format!("00-{trace}-b7ad6b7169203331-01");
     std::thread::scope(|scope| {
         let blocked = scope.spawn(|| http::request_with(here.http, "GET", &path, &[("traceparent", &parent)], b""));
         wait("the blocking query at dc2", SOON, || {
@@ -112,14 +114,14 @@ fn remote_answers_cost_one_stream_come_in_one_way_and_go_on_through_a_cut() {
         register(there, 1);
         let instances = |answer: &http::Answer| answer.json().unwrap().as_array().map(Vec::len);
         assert_eq!(instances(&blocked.join().unwrap()), Some(2));
-        wait("the change in the view", SOON, || match instances(&here.get(&format!("{WEB}&stale"))) {
+        wait("the change in the view", SOON, || match instances(&here.get(&format!("{WEB_PATH}&stale"))) {
             Some(2) => Ok(()),
             other => Err(format!("{other:?}")),
         });
         wan.hush(None);
     });
     wait("a view that hears of its datacenter", SOON, || {
-        let warm = here.get(&format!("{WEB}&stale"));
+        let warm = here.get(&format!("{WEB_PATH}&stale"));
         let shown = (warm.header("x-cache"), warm.header("x-causeway-view-age"));
         if shown == (None, Some("0")) { Ok(()) } else { Err(format!("{shown:?}")) }
     });
@@ -128,7 +130,8 @@ fn remote_answers_cost_one_stream_come_in_one_way_and_go_on_through_a_cut() {
     // silence is recognised as a cut.
     wan.blackout(true);
     wait("some silence", SOON, || {
-        let age: u64 = here.get(&format!("{WEB}&stale")).header("x-causeway-view-age").unwrap_or("0").parse().unwrap();
+        let age: u64 =
+            here.get(&format!("{WEB_PATH}&stale")).header("x-causeway-view-age").unwrap_or("0").parse().unwrap();
         if age >= 3000 { Ok(()) } else { Err(format!("{age} ms")) }
     });
     let over = AtomicBool::new(false);
@@ -136,23 +139,25 @@ fn remote_answers_cost_one_stream_come_in_one_way_and_go_on_through_a_cut() {
         let ends = StopOnDrop(&over);
         scope.spawn(|| {
             while !over.load(Ordering::SeqCst) {
-                let told = dig(here, "web.service.dc2.consul.").unwrap();
-                assert_eq!(told.ede.map(|(code, _)| code), Some(3));
+                let response = dig(here, "web.service.dc2.consul.").unwrap();
+                assert_eq!(response.ede.map(|(code, _)| code), Some(3));
                 causeway_testkit::harness::pause();
             }
         });
         wait("the cut to be known", SOON, || {
-            let answer = here.get(WEB);
-            let known = answer.code == 500 && answer.text().starts_with(CUT);
+            let answer = here.get(WEB_PATH);
+            let known = answer.code == 500 && answer.text().starts_with(NO_LINK_ERROR);
             if known { Ok(()) } else { Err(format!("{} {}", answer.code, answer.text())) }
         });
-        wait("the reason", SOON, || match here.get(&format!("{WEB}&stale")).header("x-causeway-reason") {
+        wait("the reason", SOON, || match here.get(&format!("{WEB_PATH}&stale")).header("x-causeway-reason") {
             Some("unreachable") => Ok(()),
             other => Err(format!("{other:?}")),
         });
         drop(ends);
     });
-    for path in [format!("{WEB}&stale"), "/v1/catalog/service/web?dc=dc2&stale".into(), format!("{WEB}&cached")] {
+    for path in
+        [format!("{WEB_PATH}&stale"), "/v1/catalog/service/web?dc=dc2&stale".into(), format!("{WEB_PATH}&cached")]
+    {
         let old = wait("an old answer that says so", SOON, || {
             let old = here.get(&path).ok()?;
             let age: u64 = old.header("x-causeway-view-age").unwrap_or("0").parse().unwrap();
@@ -166,18 +171,18 @@ fn remote_answers_cost_one_stream_come_in_one_way_and_go_on_through_a_cut() {
             other => Err(format!("{other:?}")),
         });
     }
-    let told = dig(here, "web.service.dc2.consul.").unwrap();
-    let (code, reason) = told.ede.unwrap();
-    assert_eq!((told.code, told.ttls.len(), code), (ResponseCode::NoError, 2, 3), "{reason}");
-    assert!(told.ttls.iter().all(|ttl| *ttl <= 30) && reason.contains("last heard from"), "{reason}");
+    let response = dig(here, "web.service.dc2.consul.").unwrap();
+    let (code, reason) = response.ede.unwrap();
+    assert_eq!((response.code, response.ttls.len(), code), (ResponseCode::NoError, 2, 3), "{reason}");
+    assert!(response.ttls.iter().all(|ttl| *ttl <= 30) && reason.contains("last heard from"), "{reason}");
     // An agent that starts now gets the views of the other agents.
     let mut late = super::identity::another(&federation, "late", "dc1-late", &json!({}));
     late.start_quietly();
-    let told = wait("what the others know", SOON, || match dig(&late, "web.service.dc2.consul.")? {
-        told if told.ttls.len() == 2 => Ok(told),
-        told => Err(format!("{} {:?}", told.code, told.ede)),
+    let response = wait("what the others know", SOON, || match dig(&late, "web.service.dc2.consul.")? {
+        response if response.ttls.len() == 2 => Ok(response),
+        response => Err(format!("{} {:?}", response.code, response.ede)),
     });
-    assert_eq!(told.ede.map(|(code, _)| code), Some(3));
+    assert_eq!(response.ede.map(|(code, _)| code), Some(3));
     late.kill();
     wait("the age among the metrics", SOON, || {
         match metric(here, "causeway_views_oldest_age_seconds{datacenter=\"dc2\"}") {
@@ -190,13 +195,13 @@ fn remote_answers_cost_one_stream_come_in_one_way_and_go_on_through_a_cut() {
     here.edit_config(|c| c["federation"] = json!({"stale_if_unreachable": "1s"}));
     here.put("/v1/agent/reload", "").ok().unwrap();
     let old = wait("too old for HTTP", SOON, || {
-        let old = here.get(&format!("{WEB}&stale"));
+        let old = here.get(&format!("{WEB_PATH}&stale"));
         if old.code == 500 { Ok(old) } else { Err(format!("{} {:?}", old.code, old.headers)) }
     });
     assert_eq!(old.header("x-causeway-reason"), Some("unreachable"));
     assert!(old.text().contains("stale_if_unreachable"), "{}", old.text());
-    let told = dig(here, "web.service.dc2.consul.").unwrap();
-    assert_eq!((told.code, told.ede.map(|(code, _)| code)), (ResponseCode::ServFail, Some(23)));
+    let response = dig(here, "web.service.dc2.consul.").unwrap();
+    assert_eq!((response.code, response.ede.map(|(code, _)| code)), (ResponseCode::ServFail, Some(23)));
     here.edit_config(|c| c["federation"] = json!({"stale_if_unreachable": "72h"}));
     here.put("/v1/agent/reload", "").ok().unwrap();
     assert_eq!(dig(here, "web.service.dc2.consul.").unwrap().code, ResponseCode::NoError);
@@ -204,8 +209,8 @@ fn remote_answers_cost_one_stream_come_in_one_way_and_go_on_through_a_cut() {
     // The link returns.
     wan.blackout(false);
     wait("current answers again", SOON, || {
-        let live = here.get(&format!("{WEB}&stale")).ok()?;
-        let current = here.get(WEB).ok()?.json()?.as_array().map(Vec::len);
+        let live = here.get(&format!("{WEB_PATH}&stale")).ok()?;
+        let current = here.get(WEB_PATH).ok()?.json()?.as_array().map(Vec::len);
         let age = live.header("x-causeway-view-age");
         if (age, current) == (Some("0"), Some(2)) { Ok(()) } else { Err(format!("{age:?} {current:?}")) }
     });
@@ -226,8 +231,8 @@ fn a_frozen_datacenter_costs_the_others_nothing() {
     let here = federation.agent("dc1");
     for name in ["consul.service.consul.", "consul.service.dc2.consul."] {
         wait("warm names", SOON, || match dig(here, name)? {
-            told if told.ttls.len() == 1 => Ok(()),
-            told => Err(format!("{}", told.code)),
+            response if response.ttls.len() == 1 => Ok(()),
+            response => Err(format!("{}", response.code)),
         });
     }
     let near: Vec<&Node> = federation.nodes.iter().filter(|n| n.dc == "dc1").collect();

@@ -36,10 +36,10 @@ fn receiver() -> (u16, mpsc::Receiver<(String, Value)>) {
     std::thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
             let mut text = Vec::new();
-            let mut piece = [0; 4096];
+            let mut chunk = [0; 4096];
             let request = loop {
-                let n = stream.read(&mut piece).unwrap_or(0);
-                text.extend_from_slice(&piece[..n]);
+                let n = stream.read(&mut chunk).unwrap_or(0);
+                text.extend_from_slice(&chunk[..n]);
                 let whole = String::from_utf8_lossy(&text).into_owned();
                 if let Some((head, body)) = whole.split_once("\r\n\r\n")
                     && let Ok(body) = serde_json::from_str(body)

@@ -13,7 +13,8 @@ struct Waiting(JoinHandle<(Answer, Instant)>);
 
 impl Waiting {
     fn start(node: &Node, path: &str) -> Self {
-        let (port, path) = (node.http, path.to_owned());
+        let port = node.http;
+        let path = path.to_owned();
         Self(spawn(move || (http::request(port, "GET", &path, b""), Instant::now())))
     }
 
@@ -227,13 +228,14 @@ fn session(agent: &Node, body: &Value) -> String {
 
 fn locks(subject: &Subject) {
     let agent = subject.node("agent");
-    let (one, two) = (session(agent, &json!({"LockDelay": "0s"})), session(agent, &json!({"LockDelay": "0s"})));
+    let one = session(agent, &json!({"LockDelay": "0s"}));
+    let two = session(agent, &json!({"LockDelay": "0s"}));
     let put = |path: String| agent.put(&path, "v").text();
     assert_eq!(put(format!("/v1/kv/lead?acquire={one}")), "true");
     assert_eq!(put(format!("/v1/kv/lead?acquire={two}")), "false");
-    let held = agent.get("/v1/kv/lead");
-    assert_eq!(held.json().unwrap()[0]["Session"], json!(one));
-    let waiting = Waiting::start(agent, &format!("/v1/kv/lead?index={}&wait=10m", held.index()));
+    let locked = agent.get("/v1/kv/lead");
+    assert_eq!(locked.json().unwrap()[0]["Session"], json!(one));
+    let waiting = Waiting::start(agent, &format!("/v1/kv/lead?index={}&wait=10m", locked.index()));
     assert_eq!(put(format!("/v1/kv/lead?release={two}")), "false");
     assert_eq!(put(format!("/v1/kv/lead?release={one}")), "true");
     let (free, _) = waiting.end();
@@ -245,7 +247,8 @@ fn locks(subject: &Subject) {
 
 fn lock_delay(subject: &Subject) {
     let agent = subject.node("agent");
-    let (one, two) = (session(agent, &json!({"LockDelay": "2s"})), session(agent, &json!({"LockDelay": "0s"})));
+    let one = session(agent, &json!({"LockDelay": "2s"}));
+    let two = session(agent, &json!({"LockDelay": "0s"}));
     assert_eq!(agent.put(&format!("/v1/kv/delayed?acquire={one}"), "v").text(), "true");
     let began = Instant::now();
     agent.put(&format!("/v1/session/destroy/{one}"), "").ok().unwrap();
@@ -265,8 +268,8 @@ fn sessions_end(subject: &Subject) {
     let body = json!({"Checks": ["serfHealth", "service:guarded-1"], "Behavior": "delete", "LockDelay": "0s"});
     let tied = session(agent, &body);
     assert_eq!(agent.put(&format!("/v1/kv/tied?acquire={tied}"), "v").text(), "true");
-    let held = agent.get("/v1/kv/tied");
-    let waiting = Waiting::start(agent, &format!("/v1/kv/tied?index={}&wait=10m", held.index()));
+    let locked = agent.get("/v1/kv/tied");
+    let waiting = Waiting::start(agent, &format!("/v1/kv/tied?index={}&wait=10m", locked.index()));
     agent.put("/v1/agent/check/fail/service:guarded-1", "").ok().unwrap();
     let (gone, _) = waiting.end();
     assert_eq!(gone.code, 404);

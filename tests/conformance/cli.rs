@@ -15,7 +15,9 @@ use crate::script;
 
 /// Splits a command line into arguments, as a shell does: a quoted string is a single argument.
 fn words(line: &str) -> Vec<String> {
-    let (mut out, mut word, mut quote) = (Vec::new(), String::new(), None);
+    let mut out = Vec::new();
+    let mut word = String::new();
+    let mut quote = None;
     for c in line.chars() {
         match (quote, c) {
             (None, '\'' | '"') => quote = Some(c),
@@ -91,8 +93,8 @@ pub fn run(subject: &Subject, node: &Node, line: &str, input: &str) -> String {
         // Usage texts differ between the products.
         let help = |line: &&str| !line.starts_with("Usage:") && !line.ends_with("lists the flags.");
         let lines: Vec<&str> = text.lines().take_while(help).collect();
-        let said = lines.iter().rposition(|line| !line.trim().is_empty()).map_or(0, |last| last + 1);
-        for line in lines.iter().take(said) {
+        let last_line = lines.iter().rposition(|line| !line.trim().is_empty()).map_or(0, |last| last + 1);
+        for line in lines.iter().take(last_line) {
             let is_later = later.iter().any(|name| line.trim_start_matches([' ', '"']).starts_with(name));
             if is_later || TIMES.iter().any(|name| line.trim_start().starts_with(&format!("\"{name}\":"))) {
                 // Remove the comma before a removed last field of an object.

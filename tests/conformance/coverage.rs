@@ -301,20 +301,20 @@ const ROWS: &[(&str, &str, &[&str])] = &[
 #[test]
 fn every_row_of_the_inventory_is_asked() {
     let dir = script::path("kv").parent().unwrap().to_owned();
-    let mut asked = String::new();
+    let mut requests = String::new();
     for entry in fs::read_dir(dir).unwrap() {
         for line in fs::read_to_string(entry.unwrap().path()).unwrap().lines() {
             // Skip the expected responses.
             if !["| ", "/ ", "#"].iter().any(|p| line.starts_with(p)) {
-                asked.push_str(line);
-                asked.push('\n');
+                requests.push_str(line);
+                requests.push('\n');
             }
         }
     }
     let missing: Vec<String> = ROWS
         .iter()
         .flat_map(|(section, row, texts)| texts.iter().map(move |text| (section, row, text)))
-        .filter(|(.., text)| !asked.contains(**text))
+        .filter(|(.., text)| !requests.contains(**text))
         .map(|(section, row, text)| format!("{section} {row}: nothing asks {text:?}"))
         .collect();
     assert!(missing.is_empty(), "{}", missing.join("\n"));

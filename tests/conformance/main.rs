@@ -84,7 +84,8 @@ fn small_inputs() {
 /// Recursors, over IPv4 and IPv6.
 #[test]
 fn names_of_others() {
-    let (dead, alive) = (harness::free_port(), harness::free_port());
+    let dead = harness::free_port();
+    let alive = harness::free_port();
     recursor::start(("127.0.0.1", alive));
     let subject = Subject::start_resolving("recursor", &[dead, alive]);
     script::run(&subject, &["recursor"]);

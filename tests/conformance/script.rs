@@ -18,10 +18,10 @@ struct Step {
     /// Comments and blank lines before the step, verbatim.
     before: Vec<String>,
     /// `[@node] METHOD /path`, `[@node] DIG name type [tcp] [v6] [edns=size] [count]` or `[@node] CLI [NAME=value] words`.
-    ask: String,
+    request: String,
     /// The lines below the request that modify it, verbatim: `> body`, `^ header`, `until text`, `absent text`, `set name from`, or `pick
     /// pointers`, which reduces the response to its first line and the values at these JSON pointers.
-    how: Vec<String>,
+    modifiers: Vec<String>,
     /// The response of Consul.
     theirs: Vec<String>,
     /// The response of Causeway, and the ID of the difference that explains it.
@@ -36,8 +36,8 @@ fn parse(text: &str) -> Vec<Step> {
     let mut steps: Vec<Step> = Vec::new();
     let mut before = Vec::new();
     for line in text.lines() {
-        if let Some(ask) = line.strip_prefix("== ") {
-            steps.push(Step { before: std::mem::take(&mut before), ask: ask.to_owned(), ..Step::default() });
+        if let Some(request) = line.strip_prefix("== ") {
+            steps.push(Step { before: std::mem::take(&mut before), request: request.to_owned(), ..Step::default() });
             continue;
         }
         let Some(step) = steps.last_mut().filter(|_| !line.is_empty() && !line.starts_with('#')) else {
@@ -49,13 +49,13 @@ fn parse(text: &str) -> Vec<Step> {
         } else if let Some(line) = line.strip_prefix("/ ") {
             step.ours
                 .as_mut()
-                .unwrap_or_else(|| panic!("{}: our answer without `differs`", step.ask))
+                .unwrap_or_else(|| panic!("{}: our answer without `differs`", step.request))
                 .1
                 .push(line.to_owned());
         } else if let Some(id) = line.strip_prefix("differs ") {
             step.ours = Some((id.to_owned(), Vec::new()));
         } else {
-            step.how.push(line.to_owned());
+            step.modifiers.push(line.to_owned());
         }
     }
     steps
@@ -70,8 +70,8 @@ fn write(steps: &[Step]) -> String {
     };
     for step in steps {
         step.before.iter().for_each(|l| line("", l));
-        line("== ", &step.ask);
-        step.how.iter().for_each(|l| line("", l));
+        line("== ", &step.request);
+        step.modifiers.iter().for_each(|l| line("", l));
         step.theirs.iter().for_each(|l| line("| ", l));
         if let Some((id, lines)) = &step.ours {
             line("differs ", id);
@@ -82,7 +82,7 @@ fn write(steps: &[Step]) -> String {
 }
 
 /// Values from earlier responses, for use in later requests: name and value.
-type Taken = Vec<(String, String)>;
+type Variables = Vec<(String, String)>;
 
 /// Runs scripts one after the other; reports all differences at the end.
 pub fn run(subject: &Subject, names: &[&str]) {
@@ -91,12 +91,12 @@ pub fn run(subject: &Subject, names: &[&str]) {
     let mut failures = Vec::new();
     for name in names.iter().filter(|n| only.is_empty() || only.split(',').any(|o| o == **n)) {
         let mut steps = parse(&fs::read_to_string(path(name)).unwrap());
-        let mut taken = Taken::new();
+        let mut variables = Variables::new();
         let began = Instant::now();
         for step in &mut steps {
-            let found = settle(subject, step, &mut taken, record);
+            let found = settle(subject, step, &mut variables, record);
             let explained = step.ours.is_some();
-            let wanted = match &mut step.ours {
+            let expected = match &mut step.ours {
                 Some((id, ours)) if !subject.consul => {
                     assert!(DIFFERENCES.iter().any(|d| d.id == *id), "{name}: no difference {id}");
                     ours
@@ -104,9 +104,9 @@ pub fn run(subject: &Subject, names: &[&str]) {
                 _ => &mut step.theirs,
             };
             if record && (subject.consul || explained) {
-                *wanted = found;
-            } else if *wanted != found {
-                failures.push(format!("{name}: {}\n{}", step.ask, compare(wanted, &found)));
+                *expected = found;
+            } else if *expected != found {
+                failures.push(format!("{name}: {}\n{}", step.request, compare(expected, &found)));
             }
         }
         println!("{name}: {} steps in {:?}", steps.len(), began.elapsed());
@@ -117,27 +117,27 @@ pub fn run(subject: &Subject, names: &[&str]) {
     assert!(failures.is_empty(), "{} steps differ\n\n{}", failures.len(), failures.join("\n\n"));
 }
 
-fn compare(wanted: &[String], found: &[String]) -> String {
+fn compare(expected: &[String], found: &[String]) -> String {
     let mut out: Vec<String> = Vec::new();
-    out.extend(wanted.iter().filter(|l| !found.contains(l)).map(|l| format!("  wanted {l}")));
-    out.extend(found.iter().filter(|l| !wanted.contains(l)).map(|l| format!("  found  {l}")));
+    out.extend(expected.iter().filter(|l| !found.contains(l)).map(|l| format!("  wanted {l}")));
+    out.extend(found.iter().filter(|l| !expected.contains(l)).map(|l| format!("  found  {l}")));
     if out.is_empty() {
-        out.push(format!("  other order or number: wanted {wanted:?}, found {found:?}"));
+        out.push(format!("  other order or number: wanted {expected:?}, found {found:?}"));
     }
     out.join("\n")
 }
 
 /// Repeats the request until the step's conditions hold and, unless recording, the response is the expected one; returns the last response.
-fn settle(subject: &Subject, step: &Step, taken: &mut Taken, record: bool) -> Vec<String> {
+fn settle(subject: &Subject, step: &Step, variables: &mut Variables, record: bool) -> Vec<String> {
     let conditions: Vec<&String> =
-        step.how.iter().filter(|l| l.starts_with("until ") || l.starts_with("absent ")).collect();
-    let wanted = match &step.ours {
+        step.modifiers.iter().filter(|l| l.starts_with("until ") || l.starts_with("absent ")).collect();
+    let expected = match &step.ours {
         Some((_, ours)) if !subject.consul => ours,
         _ => &step.theirs,
     };
     let began = Instant::now();
     loop {
-        let found = ask(subject, step, taken);
+        let found = request(subject, step, variables);
         let text = found.join("\n");
         let holds = conditions.iter().all(|c| match c.split_once(' ') {
             Some(("until", what)) => text.contains(what),
@@ -146,11 +146,11 @@ fn settle(subject: &Subject, step: &Step, taken: &mut Taken, record: bool) -> Ve
         });
         // An agent that does not know a name yet may return SERVFAIL if the servers respond too late; retry, as resolvers do.
         let fails = |lines: &[String]| lines.first().is_some_and(|line| line.starts_with("ServFail"));
-        let late = fails(&found) && !fails(wanted) && began.elapsed() <= SOON;
+        let late = fails(&found) && !fails(expected) && began.elapsed() <= SOON;
         // Other steps are repeated only if they have a condition.
-        if (conditions.is_empty() && !late) || (holds && (record || *wanted == found)) || began.elapsed() > SOON {
+        if (conditions.is_empty() && !late) || (holds && (record || *expected == found)) || began.elapsed() > SOON {
             if !holds {
-                println!("{}: {conditions:?} never held", step.ask);
+                println!("{}: {conditions:?} never held", step.request);
             }
             return found;
         }
@@ -158,16 +158,16 @@ fn settle(subject: &Subject, step: &Step, taken: &mut Taken, record: bool) -> Ve
     }
 }
 
-fn ask(subject: &Subject, step: &Step, taken: &mut Taken) -> Vec<String> {
+fn request(subject: &Subject, step: &Step, variables: &mut Variables) -> Vec<String> {
     let fill = |text: &str| {
         let mut text = text.replace("{target}", &target::port().to_string());
-        for (name, value) in taken.iter() {
+        for (name, value) in variables.iter() {
             text = text.replace(&format!("{{{name}}}"), value);
         }
         text
     };
-    let asked = fill(&step.ask);
-    let mut words = asked.split(' ').peekable();
+    let filled = fill(&step.request);
+    let mut words = filled.split(' ').peekable();
     let node = match words.peek().and_then(|w| w.strip_prefix('@')) {
         Some(name) => {
             let _ = words.next();
@@ -176,9 +176,9 @@ fn ask(subject: &Subject, step: &Step, taken: &mut Taken) -> Vec<String> {
         None => subject.node("agent"),
     };
     let words: Vec<&str> = words.collect();
-    let body: Vec<String> = step.how.iter().filter_map(|l| l.strip_prefix("> ")).map(&fill).collect();
+    let body: Vec<String> = step.modifiers.iter().filter_map(|l| l.strip_prefix("> ")).map(&fill).collect();
     if words[0] == "CLI" {
-        let line = asked.split_once("CLI ").map_or("", |(_, line)| line);
+        let line = filled.split_once("CLI ").map_or("", |(_, line)| line);
         let found = cli::run(subject, node, line, &body.join("\n"));
         return found.lines().map(str::to_owned).collect();
     }
@@ -194,7 +194,7 @@ fn ask(subject: &Subject, step: &Step, taken: &mut Taken) -> Vec<String> {
         };
         let found = client::dig(node.dns, &dig).unwrap_or_else(|e| vec![e]);
         let named = |line: String| {
-            let ids = taken.iter().filter(|(_, value)| value.len() > 30);
+            let ids = variables.iter().filter(|(_, value)| value.len() > 30);
             ids.fold(line, |line, (name, value)| line.replace(value, &format!("{{{name}}}")))
         };
         return found.into_iter().map(named).collect();
@@ -206,10 +206,10 @@ fn ask(subject: &Subject, step: &Step, taken: &mut Taken) -> Vec<String> {
         }
         body => body,
     };
-    let headers: Vec<String> = step.how.iter().filter_map(|l| l.strip_prefix("^ ")).map(fill).collect();
+    let headers: Vec<String> = step.modifiers.iter().filter_map(|l| l.strip_prefix("^ ")).map(fill).collect();
     let headers: Vec<(&str, &str)> = headers.iter().filter_map(|h| h.split_once(": ")).collect();
     let answer = http::request_with(node.http, words[0], words[1], &headers, body.as_bytes());
-    for line in step.how.iter().filter_map(|l| l.strip_prefix("set ")) {
+    for line in step.modifiers.iter().filter_map(|l| l.strip_prefix("set ")) {
         let (name, from) = line.split_once(' ').unwrap();
         let value = if from == "index" {
             answer.index().to_string()
@@ -221,12 +221,12 @@ fn ask(subject: &Subject, step: &Step, taken: &mut Taken) -> Vec<String> {
                 None => String::new(),
             }
         };
-        taken.retain(|(n, _)| n != name);
-        taken.push((name.to_owned(), value));
+        variables.retain(|(n, _)| n != name);
+        variables.push((name.to_owned(), value));
     }
     let replace = |text: &str| {
         let mut text = text.to_owned();
-        for (name, value) in taken.iter().filter(|(_, v)| v.len() > 30) {
+        for (name, value) in variables.iter().filter(|(_, v)| v.len() > 30) {
             text = text.replace(value, &format!("{{{name}}}"));
         }
         anonymous(&replace_number(&ports(subject, &text), &format!(":{}", target::port()), ":<target>"))
@@ -235,7 +235,7 @@ fn ask(subject: &Subject, step: &Step, taken: &mut Taken) -> Vec<String> {
     let near = words[1].contains("near=") && !words[1].contains("near=nobody");
     let ordered = near || ["/v1/kv", "/v1/txn"].iter().any(|p| words[1].starts_with(p));
     let shown = client::show(&answer, ordered, &replace);
-    let Some(picked) = step.how.iter().find_map(|l| l.strip_prefix("pick")) else { return shown };
+    let Some(picked) = step.modifiers.iter().find_map(|l| l.strip_prefix("pick")) else { return shown };
     let body: serde_json::Value = serde_json::from_slice(&answer.body).unwrap_or_default();
     let at = |place: &str| format!("{place} {}", body.pointer(place).map_or("-".into(), |v| replace(&v.to_string())));
     shown.into_iter().take(1).chain(picked.split_whitespace().map(at)).collect()
@@ -255,11 +255,11 @@ pub fn ports(subject: &Subject, text: &str) -> String {
 
 /// Replaces `what`, which ends with a number, but not where more digits follow: port 18446 does not occur in `18446744073709551615`.
 fn replace_number(text: &str, what: &str, by: &str) -> String {
-    let mut pieces = text.split(what);
-    let mut out = pieces.next().unwrap_or_default().to_owned();
-    for piece in pieces {
-        out.push_str(if piece.starts_with(|c: char| c.is_ascii_digit()) { what } else { by });
-        out.push_str(piece);
+    let mut parts = text.split(what);
+    let mut out = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        out.push_str(if part.starts_with(|c: char| c.is_ascii_digit()) { what } else { by });
+        out.push_str(part);
     }
     out
 }
@@ -296,8 +296,8 @@ pub fn anonymous(text: &str) -> String {
 #[test]
 fn the_docs_show_every_difference() {
     let page = fs::read_to_string(PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("docs/differences.md")).unwrap();
-    let wanted = differences::page();
-    assert!(page.starts_with(&wanted), "docs/differences.md is to begin so:\n\n{wanted}");
+    let expected = differences::page();
+    assert!(page.starts_with(&expected), "docs/differences.md is to begin so:\n\n{expected}");
 }
 
 /// Every difference is used by a step and has all its texts.

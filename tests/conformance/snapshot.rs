@@ -32,11 +32,12 @@ pub fn run(subject: &Subject) {
     let restored = archive("PUT", "/v1/snapshot", &saved.body);
     assert_eq!((restored.code, restored.text().as_str()), (200, ""));
     wait("the state of before", SOON, || {
-        let (kept, later) = (agent.get("/v1/kv/kept?raw&consistent"), agent.get("/v1/kv/later?consistent"));
-        if (kept.text().as_str(), later.code) == ("1", 404) {
+        let stored = agent.get("/v1/kv/kept?raw&consistent");
+        let later = agent.get("/v1/kv/later?consistent");
+        if (stored.text().as_str(), later.code) == ("1", 404) {
             Ok(())
         } else {
-            Err(format!("{} {}", kept.text(), later.code))
+            Err(format!("{} {}", stored.text(), later.code))
         }
     });
     // The cluster accepts writes after the restore.

@@ -51,10 +51,10 @@ fn status_code(path: &str) -> &str {
 
 fn answer(mut stream: TcpStream) -> Option<()> {
     let mut request = Vec::new();
-    let mut piece = [0; 1024];
+    let mut chunk = [0; 1024];
     let (head, body) = loop {
-        match stream.read(&mut piece) {
-            Ok(n) if n > 0 => request.extend_from_slice(&piece[..n]),
+        match stream.read(&mut chunk) {
+            Ok(n) if n > 0 => request.extend_from_slice(&chunk[..n]),
             _ => return None,
         }
         let text = String::from_utf8_lossy(&request).into_owned();
@@ -73,7 +73,7 @@ fn answer(mut stream: TcpStream) -> Option<()> {
         Some(code) => ("302", format!("Location: /{code}\r\n")),
         None if path == "/hang" => {
             // Until the client closes the connection.
-            let _ = stream.read(&mut piece);
+            let _ = stream.read(&mut chunk);
             return None;
         }
         None => (status_code(path), String::new()),

@@ -14,7 +14,8 @@ use crate::fixture::{Deployment, printed, succeeded};
 #[test]
 fn writes_without_effect_say_so_in_the_response_the_output_and_the_log() {
     let deployment = Deployment::shared();
-    let (agent, token) = (deployment.agent("dc1"), deployment.token("dc1"));
+    let agent = deployment.agent("dc1");
+    let token = deployment.token("dc1");
 
     let splitter = json!({ "Kind": "service-splitter", "Name": "api-idle", "Splits": [{ "Weight": 100 }] });
     let resolver = json!({ "Kind": "service-resolver", "Name": "api-idle", "LoadBalancer": { "Policy": "random" } });
@@ -67,7 +68,8 @@ fn commands_refuse_flags_that_they_would_not_honour() {
 #[test]
 fn requests_of_later_consuls_get_their_answers() {
     let deployment = Deployment::shared();
-    let (agent, token) = (deployment.agent("dc1"), deployment.token("dc1"));
+    let agent = deployment.agent("dc1");
+    let token = deployment.token("dc1");
 
     let transaction = |count: usize| {
         let operations: Vec<Value> =

@@ -40,7 +40,8 @@ fn first_authority(server: &Machine) -> Authority {
 
 /// Writes a certificate and its key.
 fn issue(authority: &Authority, kind: Kind, datacenter: &str, age: Duration, to: &Files) {
-    let (datacenter, domain) = (datacenter.to_owned(), "consul".to_owned());
+    let datacenter = datacenter.to_owned();
+    let domain = "consul".to_owned();
     let subject =
         Subject { kind, datacenter, domain, node: None, additional_dns: Vec::new(), additional_ips: Vec::new() };
     let issued = authority.issue(&subject, 365, SystemTime::now() - age).unwrap();
@@ -123,7 +124,8 @@ fn operators_of_a_secondary_datacenter_with_the_ca_key_get_only_its_own_certific
 #[test]
 fn a_rotation_renews_the_certificates_of_members_and_no_other() {
     let deployment = Deployment::start("stolen-ca");
-    let (first, third) = (deployment.server("dc1"), deployment.server("dc3"));
+    let first = deployment.server("dc1");
+    let third = deployment.server("dc3");
     let old = first_authority(first);
     let outsider = Files {
         cert: Some(first.home.join("x.pem")),
@@ -133,7 +135,8 @@ fn a_rotation_renews_the_certificates_of_members_and_no_other() {
     issue(&old, Kind::Server, "dc1", Duration::ZERO, &outsider);
 
     // Nodes do not replace symbolic links, so the rotation stops while both authorities are trusted and the new one signs.
-    let (link, target) = (files(third, "server").cert.unwrap(), third.home.join("linked.pem"));
+    let link = files(third, "server").cert.unwrap();
+    let target = third.home.join("linked.pem");
     fs::rename(&link, &target).unwrap();
     std::os::unix::fs::symlink(&target, &link).unwrap();
     wait("the rotation to reach the renewals", SOON, || {
@@ -170,13 +173,15 @@ fn the_command_line_has_a_certificate_of_its_own_that_is_renewed() {
     let deployment = Deployment::start("cli-certificate");
     let first = deployment.server("dc1");
     for server in ["dc1", "dc2", "dc3"].map(|datacenter| deployment.server(datacenter)) {
-        let (own, variables) = (files(server, "cli"), server.environment());
+        let own = files(server, "cli");
+        let variables = server.environment();
         let name = |path: &Path| path.file_name().unwrap().to_owned();
         assert_eq!(name(Path::new(&variables["CONSUL_CLIENT_KEY"])), name(own.key.as_ref().unwrap()));
         assert!(Material::load(own, "consul").unwrap().identities().is_empty(), "it has the role of a node");
     }
 
-    let (second, day) = (deployment.server("dc2"), Duration::from_secs(24 * 3600));
+    let second = deployment.server("dc2");
+    let day = Duration::from_secs(24 * 3600);
     second.terminate();
     issue(&first_authority(first), Kind::Cli, "dc2", day * 300, &files(second, "cli"));
     second.start();
@@ -196,7 +201,8 @@ fn the_command_line_has_a_certificate_of_its_own_that_is_renewed() {
 
 /// Tries every way by which users read and write keys of dc1, with a token that has all permissions.
 fn use_all_keys(deployment: &Deployment) {
-    let (server, token) = (deployment.server("dc1"), deployment.token("dc1"));
+    let server = deployment.server("dc1");
+    let token = deployment.token("dc1");
     let session = server.put("/v1/session/create", &token, r#"{"Checks": []}"#).json().unwrap();
     let session = session["ID"].as_str().unwrap();
     let txn = |verb: &str, key: &str| json!([{ "KV": { "Verb": verb, "Key": key } }]).to_string();

@@ -11,7 +11,7 @@ use crate::manual::{private, virtual_address};
 /// The row of a datacenter in `federation status`.
 fn status(deployment: &Deployment, machine: &Machine, datacenter: &str) -> Result<Value, String> {
     let found = machine.get("/v1/internal/federation", &deployment.token("dc1")).json()?;
-    let row = found["Sites"].as_array().into_iter().flatten().find(|site| site["Datacenter"] == datacenter);
+    let row = found["Sites"].as_array().into_iter().flatten().find(|dc| dc["Datacenter"] == datacenter);
     row.cloned().ok_or_else(|| format!("{datacenter} is unknown"))
 }
 

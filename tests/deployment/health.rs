@@ -274,7 +274,8 @@ fn failures_between_datacenters_are_reported() {
 /// Adds a gateway to dc3 as the manual says, and takes that role from its server.
 fn move_gateway_to_its_own_machine(deployment: &mut Deployment) {
     deployment.add_machine("dc3-gateway", "dc3", [10, 2, 0, 20].into());
-    let (server, gateway) = (deployment.server("dc3"), deployment.machine("dc3-gateway"));
+    let server = deployment.server("dc3");
+    let gateway = deployment.machine("dc3-gateway");
     let token = deployment.server("dc1").run(&[
         "federation",
         "token",
@@ -307,7 +308,8 @@ fn a_server_without_space_for_snapshots_keeps_running() {
         }
     };
     let deployment = Deployment::start_with("full-disk", &Options { prepare: &often, ..Options::default() });
-    let (server, token) = (deployment.server("dc3"), deployment.token("dc1"));
+    let server = deployment.server("dc3");
+    let token = deployment.token("dc1");
     let job = || {
         let jobs = server.get("/v1/operator/jobs", &token).json().unwrap();
         jobs.as_array().unwrap().iter().find(|job| job["Name"] == "raft-snapshots").unwrap().clone()

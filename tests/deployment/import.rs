@@ -67,8 +67,8 @@ fn a_recent_consul_is_copied_with_permissions_for_dc3_alone(deployment: &Deploym
     assert_eq!(deployment.server("dc2").put("/v1/kv/app/version", &management, "of dc2").code, 200);
 
     for flags in [&[][..], &["-diff"]] {
-        let (code, said) = import(deployment, consul, flags);
-        assert_eq!(code, Some(0), "{said}");
+        let (code, output) = import(deployment, consul, flags);
+        assert_eq!(code, Some(0), "{output}");
     }
 
     let dc3 = deployment.server("dc3");
@@ -85,8 +85,8 @@ fn a_recent_consul_is_copied_with_permissions_for_dc3_alone(deployment: &Deploym
 fn a_filtered_list_stops_the_import(deployment: &Deployment, consul: &MockConsul) {
     consul.set("/v1/kv/", json!([key("app/version", "2")]));
     consul.filter("/v1/catalog/nodes");
-    let (code, said) = import(deployment, consul, &["-delete"]);
-    assert!(code == Some(1) && said.contains("hides part of /v1/catalog/nodes"), "{code:?} {said}");
+    let (code, output) = import(deployment, consul, &["-delete"]);
+    assert!(code == Some(1) && output.contains("hides part of /v1/catalog/nodes"), "{code:?} {output}");
     assert_eq!(deployment.server("dc3").run(&["kv", "get", "app/version"]), "1\n");
     consul.filter("");
 }
@@ -100,16 +100,16 @@ fn writes_of_switched_machines_stay(deployment: &Deployment, consul: &MockConsul
     consul.set("/v1/catalog/nodes", json!([{"Node": "dc3-agent", "Address": "192.0.2.9"}]));
     let keys = || dc3.run(&["kv", "get", "-recurse", "app/"]);
 
-    let (code, said) = import(deployment, consul, &["-delete"]);
-    assert_eq!(code, Some(1), "{said}");
+    let (code, output) = import(deployment, consul, &["-delete"]);
+    assert_eq!(code, Some(1), "{output}");
     for name in ["keys: app/version", "keys: app/orders/1002", "keys: app/done", "external services: dc3-agent"] {
-        assert!(said.contains(&format!("{name}: conflict")), "{name}: {said}");
+        assert!(output.contains(&format!("{name}: conflict")), "{name}: {output}");
     }
     assert_eq!(keys(), "app/new:1\napp/orders/1002:paid\napp/version:3\n");
 
     consul.set("/v1/catalog/nodes", json!([]));
-    let (code, said) = import(deployment, consul, &["-delete", "-overwrite"]);
-    assert_eq!(code, Some(0), "{said}");
+    let (code, output) = import(deployment, consul, &["-delete", "-overwrite"]);
+    assert_eq!(code, Some(0), "{output}");
     assert_eq!(keys(), "app/done:1\napp/new:1\napp/version:2\n");
 }
 
@@ -136,10 +136,10 @@ fn the_policies_and_the_anonymous_token_of_the_federation_stay(deployment: &Depl
     consul.set("/v1/acl/roles", json!([role]));
     add_token(consul, 7, json!({"Roles": [{"ID": "id-of-role", "Name": "ops"}]}));
 
-    let (code, said) = import(deployment, consul, &["-overwrite"]);
+    let (code, output) = import(deployment, consul, &["-overwrite"]);
     assert!(
-        code == Some(1) && said.contains("DNS: conflict") && said.contains("anonymous token has"),
-        "{code:?} {said}"
+        code == Some(1) && output.contains("DNS: conflict") && output.contains("anonymous token has"),
+        "{code:?} {output}"
     );
     assert_eq!(shared(), before);
     assert_eq!(dc1.get("/v1/acl/token/self", &secret(6)).code, 403, "it would have the federation's policy");
@@ -149,8 +149,8 @@ fn the_policies_and_the_anonymous_token_of_the_federation_stay(deployment: &Depl
     // With the flag, the anonymous token gains permissions in dc3 and loses none.
     consul.set("/v1/acl/policies", json!([{"ID": "id-of-team-app", "Name": "team/app"}]));
     consul.set("/v1/acl/tokens", json!([{"AccessorID": BUILT_IN, "Policies": links}]));
-    let (code, said) = import(deployment, consul, &["-overwrite-shared", "-delete"]);
-    assert_eq!(code, Some(0), "{said}");
+    let (code, output) = import(deployment, consul, &["-overwrite-shared", "-delete"]);
+    assert_eq!(code, Some(0), "{output}");
     wait("dc3 to answer without a token", SOON, || deployment.server("dc3").get("/v1/kv/app/version", "").ok());
     assert_eq!(deployment.server("dc2").get("/v1/kv/app/version", "").code, 403);
     assert_eq!(dc1.get("/v1/catalog/service/web", "").json().unwrap().as_array().map(Vec::len), Some(1));

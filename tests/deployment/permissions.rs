@@ -69,7 +69,9 @@ fn export(deployment: &Deployment, exports: &Value) {
 #[test]
 fn registering_an_exported_service_opens_nothing_else() {
     let deployment = Deployment::start("destinations");
-    let (caller, server, agent) = (deployment.agent("dc1"), deployment.server("dc2"), deployment.agent("dc2"));
+    let caller = deployment.agent("dc1");
+    let server = deployment.server("dc2");
+    let agent = deployment.agent("dc2");
     let rules = r#"service_prefix "db-" { policy = "write" } node_prefix "db-" { policy = "write" }"#;
     let token = deployment.create_token(rules).secret;
     let instance = |name: &str, at: SocketAddr| {
@@ -131,7 +133,8 @@ fn registering_an_exported_service_opens_nothing_else() {
 #[test]
 fn connections_need_the_token_of_the_agent_and_end_with_its_permission() {
     let deployment = Deployment::start_with("flow-tokens", &Options { published: false, ..Options::default() });
-    let (far, management) = (deployment.agent("dc2"), deployment.token("dc1"));
+    let far = deployment.agent("dc2");
+    let management = deployment.token("dc1");
     let listener = far.within(|| TcpListener::bind((far.address, free_port()))).unwrap();
     let service = json!({"Name": "DB", "Port": listener.local_addr().unwrap().port()});
     far.put("/v1/agent/service/register", &management, &service.to_string()).ok().unwrap();
@@ -180,7 +183,8 @@ fn gateways_limit_the_machines_that_connect() {
 #[ignore = "needs release 0.2.0"]
 fn agents_of_the_earlier_release_connect_without_a_token_only_in_an_upgraded_datacenter() {
     let deployment = Deployment::start_with("flow-upgrade", &Options { published: false, ..Options::default() });
-    let (caller, gateway) = (deployment.agent("dc2"), deployment.server("dc2"));
+    let caller = deployment.agent("dc2");
+    let gateway = deployment.server("dc2");
     let token = deployment.create_token(r#"service "web" { policy = "read" } node_prefix "" { policy = "read" }"#);
     for machine in deployment.machines.iter().filter(|machine| machine.datacenter == "dc1") {
         set_dns_token(&deployment, machine, &token.secret);
@@ -222,7 +226,8 @@ fn secrets_of_the_configuration_are_shown_nowhere() {
         machine.write_config("with-secrets.json", &config);
     };
     let deployment = Deployment::start_with("secrets", &Options { prepare: &prepare, ..Options::default() });
-    let (agent, management) = (deployment.agent("dc1"), deployment.token("dc1"));
+    let agent = deployment.agent("dc1");
+    let management = deployment.token("dc1");
     let containing = |what: &str, read: &dyn Fn() -> String| {
         wait(what, SOON, || Some(read()).filter(|text| text.contains(what)).ok_or_else(read))
     };

@@ -82,7 +82,8 @@ fn a_nomad_template_reads_another_datacenter() {
     deployment.namespaces();
     // The servers fetch Nomad's keys by plain HTTP only from their own machine.
     let machine = deployment.server("dc2");
-    let (variables, token) = (machine.environment(), deployment.token("dc1"));
+    let variables = machine.environment();
+    let token = deployment.token("dc1");
     let command = |args: &[&str]| {
         let mut command = machine.command(&nomad);
         command.args(args).envs(&variables).env_remove("CONSUL_HTTP_TOKEN_FILE").env("CONSUL_HTTP_TOKEN", &token);

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use crate::fixture::{Deployment, Machine, Options, Token};
 
 /// Timeout for a change to take effect everywhere.
-const EFFECT: Duration = Duration::from_secs(60);
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn expect(holds: bool, otherwise: impl std::fmt::Debug) -> Result<(), String> {
     if holds { Ok(()) } else { Err(format!("{otherwise:?}")) }
@@ -38,12 +38,15 @@ fn edit_policy(deployment: &Deployment, token: &Token, changes: &Value) {
 #[test]
 fn replication_catches_up_after_policies_exchanged_their_names() {
     let deployment = Deployment::start("renamed-policies");
-    let (management, second) = (deployment.token("dc1"), deployment.server("dc2"));
+    let management = deployment.token("dc1");
+    let second = deployment.server("dc2");
     let rules = r#"key_prefix "" { policy = "write" }"#;
     let [blue, green] = ["blue", "green"].map(|name| {
         let token = deployment.create_token(rules);
         edit_policy(&deployment, &token, &json!({ "Name": name }));
-        wait("the name in dc2", EFFECT, || second.get(&format!("/v1/acl/policy/name/{name}"), &management).ok());
+        wait("the name in dc2", PROPAGATION_TIMEOUT, || {
+            second.get(&format!("/v1/acl/policy/name/{name}"), &management).ok()
+        });
         token
     });
     let secret = "7d1c9f00-0000-4000-8000-00000000000a";
@@ -58,7 +61,7 @@ fn replication_catches_up_after_policies_exchanged_their_names() {
     let twin = write(&deployment, "PUT", "/v1/acl/token", &json!({ "SecretID": secret }));
     second.start();
 
-    wait("the withdrawn permission to end in dc2", EFFECT, || {
+    wait("the withdrawn permission to end in dc2", PROPAGATION_TIMEOUT, || {
         let answer = second.put("/v1/kv/a", &blue.secret, "2");
         expect(answer.code == 403, answer.text())
     });
@@ -67,12 +70,12 @@ fn replication_catches_up_after_policies_exchanged_their_names() {
     // Only the token with a local token's secret is left out, and both are named until one is deleted.
     let [twin, local] = [&twin, &local].map(|token| token["AccessorID"].as_str().unwrap());
     let named = format!("token {twin} (local token {local})");
-    wait("the conflict in the status and the log", EFFECT, || {
+    wait("the conflict in the status and the log", PROPAGATION_TIMEOUT, || {
         let status = second.get("/v1/acl/replication", &management).text();
         expect(status.contains(&named) && second.log().contains(&named), &status)
     });
     second.http("DELETE", &format!("/v1/acl/token/{local}"), &management, "").ok().unwrap();
-    wait("the last token", EFFECT, || {
+    wait("the last token", PROPAGATION_TIMEOUT, || {
         let tokens = second.get("/v1/acl/tokens", &management).text();
         expect(tokens.contains(twin), &tokens)
     });
@@ -96,7 +99,7 @@ fn no_endpoint_of_a_server_honours_a_deleted_or_emptied_policy() {
             edit_policy(&deployment, &token, &json!({ "Rules": "" }));
         }
         for server in &servers {
-            wait("the change to reach this server's store", EFFECT, || {
+            wait("the change to reach this server's store", PROPAGATION_TIMEOUT, || {
                 let answer = server.get("/v1/kv/x?stale", &token.secret);
                 expect(answer.code == 403, answer.code)
             });
@@ -116,7 +119,7 @@ fn serves_dc3(machine: &Machine) -> [bool; 2] {
 }
 
 fn wait_until_served(machine: &Machine, is_served: bool) {
-    wait(&format!("{} to serve dc3: {is_served}", machine.name), EFFECT, || {
+    wait(&format!("{} to serve dc3: {is_served}", machine.name), PROPAGATION_TIMEOUT, || {
         let found = serves_dc3(machine);
         expect(found == [is_served; 2], found)
     });
@@ -132,7 +135,9 @@ fn restart_without_copies(machine: &Machine) {
 #[test]
 fn revoked_permissions_read_no_copies_of_a_datacenter_that_is_cut_off() {
     let deployment = Deployment::start("revoked-copies");
-    let (anonymous, server, agent) = (deployment.agent("dc1"), deployment.server("dc2"), deployment.agent("dc2"));
+    let anonymous = deployment.agent("dc1");
+    let server = deployment.server("dc2");
+    let agent = deployment.agent("dc2");
     let [default, shrinks, stays] = [(); 3].map(|()| deployment.create_token(READ_CATALOG));
     let body = json!({ "Token": default.secret }).to_string();
     server.put("/v1/agent/token/default", &deployment.token("dc1"), &body).ok().unwrap();
@@ -141,12 +146,12 @@ fn revoked_permissions_read_no_copies_of_a_datacenter_that_is_cut_off() {
     agent.start();
     [anonymous, server, agent].into_iter().for_each(|machine| wait_until_served(machine, true));
     let reads = |token: &Token| agent.get(STALE_READ, &token.secret).text().contains("dc3-agent");
-    wait("the reads of clients", EFFECT, || expect(reads(&shrinks) && reads(&stays), "no instance"));
+    wait("the reads of clients", PROPAGATION_TIMEOUT, || expect(reads(&shrinks) && reads(&stays), "no instance"));
 
     // As long as the tokens are valid, the agents' copies are served.
     deployment.server("dc3").kill();
     for machine in [anonymous, server, agent] {
-        wait("dc3 to be unreachable", EFFECT, || {
+        wait("dc3 to be unreachable", PROPAGATION_TIMEOUT, || {
             let answer = machine.get(STALE_READ, "");
             expect(answer.header("x-causeway-reason") == Some("unreachable"), answer.text())
         });
@@ -154,17 +159,17 @@ fn revoked_permissions_read_no_copies_of_a_datacenter_that_is_cut_off() {
     }
 
     // A client's token keeps its permissions in dc2 and loses those in the others. The agent has it in its cache.
-    wait("the last response", EFFECT, || {
+    wait("the last response", PROPAGATION_TIMEOUT, || {
         let answer = agent.get(STALE_READ, &shrinks.secret);
         expect(answer.code == 200 && answer.header("x-causeway-reason") == Some("unreachable"), answer.text())
     });
     edit_policy(&deployment, &shrinks, &json!({ "Datacenters": ["dc2"] }));
-    wait("the change in dc2", EFFECT, || {
+    wait("the change in dc2", PROPAGATION_TIMEOUT, || {
         let policy = server.get(&format!("/v1/acl/policy/{}", shrinks.policy_id), &deployment.token("dc1")).json()?;
         expect(policy["Datacenters"] == json!(["dc2"]), &policy)
     });
     assert!(!reads(&shrinks));
-    wait("the last response for an unchanged token", EFFECT, || expect(reads(&stays), "no instance"));
+    wait("the last response for an unchanged token", PROPAGATION_TIMEOUT, || expect(reads(&stays), "no instance"));
 
     // The gateway has a copy for an agent that has none.
     restart_without_copies(agent);
@@ -176,17 +181,17 @@ fn revoked_permissions_read_no_copies_of_a_datacenter_that_is_cut_off() {
     wait_until_served(server, false);
     agent.start();
     assert_eq!(serves_dc3(agent), [false; 2], "from disk, before the agent has found its servers");
-    wait("the servers", EFFECT, || agent.get("/v1/catalog/nodes", &stays.secret).ok());
+    wait("the servers", PROPAGATION_TIMEOUT, || agent.get("/v1/catalog/nodes", &stays.secret).ok());
     assert_eq!(serves_dc3(agent), [false; 2], "from disk");
     restart_without_copies(agent);
-    wait("the servers", EFFECT, || agent.get("/v1/catalog/nodes", &stays.secret).ok());
+    wait("the servers", PROPAGATION_TIMEOUT, || agent.get("/v1/catalog/nodes", &stays.secret).ok());
     assert_eq!(serves_dc3(agent), [false; 2], "from the gateway");
 
     // The anonymous token loses its policy.
     write(&deployment, "PUT", ANONYMOUS, &json!({ "Policies": [] }));
     wait_until_served(anonymous, false);
     restart_without_copies(anonymous);
-    wait("the servers", EFFECT, || anonymous.get("/v1/catalog/nodes", &stays.secret).ok());
+    wait("the servers", PROPAGATION_TIMEOUT, || anonymous.get("/v1/catalog/nodes", &stays.secret).ok());
     assert_eq!(serves_dc3(anonymous), [false; 2], "from the gateway");
 }
 
@@ -195,7 +200,8 @@ fn log_in(deployment: &Deployment, locality: &str) -> String {
     // The DER encoding of a P-256 public key begins with these bytes.
     const KEY_PREFIX: &[u8] =
         b"\x30\x59\x30\x13\x06\x07\x2a\x86\x48\xce\x3d\x02\x01\x06\x08\x2a\x86\x48\xce\x3d\x03\x01\x07\x03\x42\x00";
-    let (algorithm, random) = (&ECDSA_P256_SHA256_FIXED_SIGNING, SystemRandom::new());
+    let algorithm = &ECDSA_P256_SHA256_FIXED_SIGNING;
+    let random = SystemRandom::new();
     let pkcs8 = EcdsaKeyPair::generate_pkcs8(algorithm, &random).unwrap();
     let key = EcdsaKeyPair::from_pkcs8(algorithm, pkcs8.as_ref(), &random).unwrap();
     let public = STANDARD.encode([KEY_PREFIX, key.public_key().as_ref()].concat());
@@ -234,7 +240,7 @@ fn wait_for_lookups(deployment: &Deployment, kind: &str, token: &str, instead: O
     ];
     for machine in [deployment.agent("dc1"), deployment.server("dc1")] {
         for (query, nodes) in queries {
-            wait(&format!("{kind} token at {}, ?passing{query}", machine.name), EFFECT, || {
+            wait(&format!("{kind} token at {}, ?passing{query}", machine.name), PROPAGATION_TIMEOUT, || {
                 let found = found(&machine.get(&format!("/v1/health/service/web?passing{query}"), token));
                 expect(instead.map_or_else(|| nodes.contains(&found.as_str()), |instead| instead == found), &found)
             });
@@ -245,10 +251,12 @@ fn wait_for_lookups(deployment: &Deployment, kind: &str, token: &str, instead: O
 #[test]
 fn failover_and_any_work_with_every_kind_of_token() {
     let deployment = Deployment::start_with("failover-tokens", &Options { published: false, ..Options::default() });
-    let (agent, management) = (deployment.agent("dc1"), deployment.token("dc1"));
+    let agent = deployment.agent("dc1");
+    let management = deployment.token("dc1");
     let create =
         |body: Value| write(&deployment, "PUT", "/v1/acl/token", &body)["SecretID"].as_str().unwrap().to_owned();
-    let (global, deleted) = (deployment.create_token(READ_CATALOG), deployment.create_token(READ_CATALOG));
+    let global = deployment.create_token(READ_CATALOG);
+    let deleted = deployment.create_token(READ_CATALOG);
     let local = create(json!({ "Local": true, "Policies": [{ "ID": global.policy_id }] }));
     let valid_everywhere = [
         ("management", management.clone()),
@@ -263,7 +271,7 @@ fn failover_and_any_work_with_every_kind_of_token() {
     let rule = json!({ "Kind": "service-resolver", "Name": "*", "Failover": failover, "Hysteresis": "1s" });
     write(&deployment, "PUT", "/v1/config", &rule);
     let lookup = |token: &str, more: &str| agent.get(&format!("/v1/health/service/web?passing{more}"), token);
-    let index = wait("the rule at the agent", EFFECT, || {
+    let index = wait("the rule at the agent", PROPAGATION_TIMEOUT, || {
         let answer = lookup(&management, "");
         expect(answer.header("x-causeway-datacenter") == Some("dc1"), found(&answer)).map(|()| answer.index())
     });
@@ -300,7 +308,7 @@ fn failover_and_any_work_with_every_kind_of_token() {
     };
     let resolves = |kind: &str, is_found: bool| {
         for name in ["web.service.consul", "web.service.any.consul", "web.service.dc2.consul"] {
-            wait(&format!("{name} with {kind} token"), EFFECT, || {
+            wait(&format!("{name} with {kind} token"), PROPAGATION_TIMEOUT, || {
                 let reply = agent.dig(name, RecordType::SRV)?;
                 expect(reply.answers.is_empty() != is_found, &reply)
             });
@@ -309,7 +317,7 @@ fn failover_and_any_work_with_every_kind_of_token() {
     for (kind, token) in anonymous_elsewhere.iter().chain(&valid_everywhere) {
         set_default(token);
         resolves(kind, true);
-        wait("a cached response", EFFECT, || {
+        wait("a cached response", PROPAGATION_TIMEOUT, || {
             let found = found(&lookup("", "&dc=dc2&cached"));
             expect(found == "dc2-agent", &found)
         });
@@ -321,7 +329,7 @@ fn failover_and_any_work_with_every_kind_of_token() {
     wait_for_lookups(&deployment, "global", &global.secret, None);
     agent.set_healthy("web", true);
     for token in [&management, &local] {
-        wait("the return to dc1", EFFECT, || {
+        wait("the return to dc1", PROPAGATION_TIMEOUT, || {
             let found = found(&lookup(token, ""));
             expect(found == "dc1-agent", &found)
         });

@@ -17,22 +17,22 @@ use crate::check::registers::{self, Answer, Call, Slot, Value};
 use crate::check::search::{OPEN, Op, Time};
 use crate::check::stale::{Index, Sighting};
 use crate::check::watch::WatchResponse;
-use crate::datacenter::Way;
+use crate::datacenter::Endpoint;
 use crate::http::{self, Client, NoResponse};
 
 /// Timeout of a write.
-const PATIENCE: Duration = Duration::from_secs(3);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout of a read, which can be retried at once. It is short, so that requests queued at a paused server started only shortly before it resumes.
-const READ_PATIENCE: Duration = Duration::from_millis(250);
+const READ_TIMEOUT: Duration = Duration::from_millis(250);
 /// Pairs of keys in use at a time.
 pub const PAIRS: usize = 6;
 /// Contended locks at a time, plus one with expiring sessions.
 pub const LOCKS: usize = 2;
 /// TTL of expiring sessions.
-pub const TTL: Duration = Duration::from_secs(2);
+pub const SESSION_TTL: Duration = Duration::from_secs(2);
 /// Number of rounds for which a lock with expiring sessions is used.
-const EXPIRES_IN: usize = 8;
-pub const DELAY: Duration = Duration::from_millis(600);
+const ROUNDS_PER_EXPIRING_LOCK: usize = 8;
+pub const LOCK_DELAY: Duration = Duration::from_millis(600);
 
 /// State shared by all clients.
 pub struct World {
@@ -112,8 +112,8 @@ enum Outcome {
     Unknown,
 }
 
-fn outcome(asked: Result<http::Answer, NoResponse>) -> Outcome {
-    match asked {
+fn outcome(result: Result<http::Answer, NoResponse>) -> Outcome {
+    match result {
         Err(NoResponse::Unsent) => Outcome::Refused,
         Err(NoResponse::Unknown(_)) => Outcome::Unknown,
         Ok(answer) if answer.code == 500 && answer.text().contains("No cluster leader") => Outcome::Refused,
@@ -123,7 +123,7 @@ fn outcome(asked: Result<http::Answer, NoResponse>) -> Outcome {
 }
 
 pub struct KeyClient {
-    way: Way,
+    endpoint: Endpoint,
     world: Arc<World>,
     id: usize,
     http: Client,
@@ -132,20 +132,21 @@ pub struct KeyClient {
 }
 
 impl KeyClient {
-    pub fn new(way: Way, world: Arc<World>, id: usize) -> Self {
-        let (http, reads) = (way.client(PATIENCE), way.client(READ_PATIENCE));
-        Self { way, world, id, http, reads, log: Registers::default() }
+    pub fn new(endpoint: Endpoint, world: Arc<World>, id: usize) -> Self {
+        let http = endpoint.client(WRITE_TIMEOUT);
+        let reads = endpoint.client(READ_TIMEOUT);
+        Self { endpoint, world, id, http, reads, log: Registers::default() }
     }
 
     /// Waits for a read as long as for a write: for reads that have to succeed, while no server is paused.
     pub fn patient(mut self) -> Self {
-        self.reads = self.way.client(PATIENCE);
+        self.reads = self.endpoint.client(WRITE_TIMEOUT);
         self
     }
 
     /// Uses random keys until the run stops.
     pub fn run(mut self, seed: u64) -> Registers {
-        self.way.enter();
+        self.endpoint.enter();
         let mut rng = StdRng::seed_from_u64(seed);
         let mut known: BTreeMap<(PairId, Slot), (Option<Value>, Index)> = BTreeMap::new();
         while self.world.goes_on() {
@@ -206,7 +207,7 @@ impl KeyClient {
     /// Writes, with or without a condition.
     fn write(&mut self, pair: PairId, call: Call, path: &str, value: Value) -> bool {
         let start = self.world.now();
-        let answer = match outcome(self.http.ask("PUT", path, value.to_string().as_bytes())) {
+        let answer = match outcome(self.http.request("PUT", path, value.to_string().as_bytes())) {
             Outcome::Answer(answer) if answer.code == 200 => Some(Answer::Done(answer.text().trim() == "true")),
             Outcome::Refused => Some(Answer::Refused),
             _ => None,
@@ -217,7 +218,7 @@ impl KeyClient {
     fn delete(&mut self, pair: PairId) -> bool {
         // The second key only: the check of stale reads compares indexes, which deletions do not have.
         let start = self.world.now();
-        let answer = match outcome(self.http.ask("DELETE", &format!("/v1/kv/{}", key(pair, 1)), b"")) {
+        let answer = match outcome(self.http.request("DELETE", &format!("/v1/kv/{}", key(pair, 1)), b"")) {
             Outcome::Answer(answer) if answer.code == 200 => Some(Answer::Done(true)),
             Outcome::Refused => Some(Answer::Refused),
             _ => None,
@@ -231,7 +232,7 @@ impl KeyClient {
         let first = if matches!(call, Call::CasBoth(..)) { "cas" } else { "set" };
         let body = json!([set(first, 0, writes[0].1), set("set", 1, writes[1].1)]).to_string();
         let start = self.world.now();
-        let answer = match outcome(self.http.ask("PUT", "/v1/txn", body.as_bytes())) {
+        let answer = match outcome(self.http.request("PUT", "/v1/txn", body.as_bytes())) {
             Outcome::Answer(answer) if answer.code == 200 => Some(Answer::Done(true)),
             Outcome::Answer(answer) if answer.code == 409 => Some(Answer::Done(false)),
             Outcome::Refused => Some(Answer::Refused),
@@ -243,7 +244,7 @@ impl KeyClient {
     fn read_both(&mut self, pair: PairId) -> bool {
         let body = json!([{"KV": {"Verb": "get-tree", "Key": format!("r{}/{}/", pair.0, pair.1)}}]).to_string();
         let start = self.world.now();
-        let answer = match outcome(self.http.ask("PUT", "/v1/txn", body.as_bytes())) {
+        let answer = match outcome(self.http.request("PUT", "/v1/txn", body.as_bytes())) {
             Outcome::Answer(answer) if answer.code == 200 => {
                 let json = answer.json();
                 let entries = json["Results"].as_array().cloned().unwrap_or_default();
@@ -263,7 +264,7 @@ impl KeyClient {
     pub fn read(&mut self, pair: PairId, slot: Slot, mode: &str) -> (bool, Option<(Option<Value>, Index)>) {
         let start = self.world.now();
         let mut seen = None;
-        let answer = match outcome(self.reads.ask("GET", &format!("/v1/kv/{}{mode}", key(pair, slot)), b"")) {
+        let answer = match outcome(self.reads.request("GET", &format!("/v1/kv/{}{mode}", key(pair, slot)), b"")) {
             Outcome::Answer(answer) if answer.code != 409 => {
                 let entry = if answer.code == 200 { entry(&answer.json()[0]) } else { None };
                 self.saw(pair, slot, entry);
@@ -277,16 +278,19 @@ impl KeyClient {
     }
 
     fn stale(&mut self, pair: PairId) -> bool {
-        let (start, server) = (self.world.now(), (self.way.server, self.way.life()));
-        let Outcome::Answer(answer) = outcome(self.reads.ask("GET", &format!("/v1/kv/{}?stale", key(pair, 0)), b""))
+        let start = self.world.now();
+        let server = (self.endpoint.server, self.endpoint.incarnation());
+        let Outcome::Answer(answer) =
+            outcome(self.reads.request("GET", &format!("/v1/kv/{}?stale", key(pair, 0)), b""))
         else {
             return false;
         };
         let entry = if answer.code == 200 { entry(&answer.json()[0]) } else { None };
         let contact = answer.number("x-consul-lastcontact") * 1_000_000;
-        let (index, end) = (entry.map_or(0, |e| e.1), self.world.now());
+        let index = entry.map_or(0, |e| e.1);
+        let end = self.world.now();
         // If the server restarted meanwhile, the response belongs to neither start.
-        if self.way.life() == server.1 {
+        if self.endpoint.incarnation() == server.1 {
             let seen = Sighting { client: self.id, server, start, end, index, contact };
             self.log.stale.push(((pair, 0), seen, entry.map(|e| e.0)));
         }
@@ -299,17 +303,17 @@ impl KeyClient {
 pub type LockId = (usize, usize);
 
 /// Competes for locks until the run stops: with sessions that are destroyed and, for one lock, with sessions that expire.
-pub fn locker(way: &Way, world: &World, id: usize, seed: u64) -> Vec<(LockId, locks::Operation)> {
-    way.enter();
+pub fn locker(endpoint: &Endpoint, world: &World, id: usize, seed: u64) -> Vec<(LockId, locks::Operation)> {
+    endpoint.enter();
     let mut rng = StdRng::seed_from_u64(seed);
-    let mut http = way.client(PATIENCE);
+    let mut http = endpoint.client(WRITE_TIMEOUT);
     let mut history = Vec::new();
     // Own session of each lock, with its number.
     let mut own: BTreeMap<LockId, (String, locks::Session)> = BTreeMap::new();
     let mut made: BTreeMap<LockId, usize> = BTreeMap::new();
     while world.goes_on() {
         let round = world.round.load(Ordering::SeqCst);
-        let current = |n| if n == LOCKS { (round - round % EXPIRES_IN, n) } else { (round, n) };
+        let current = |n| if n == LOCKS { (round - round % ROUNDS_PER_EXPIRING_LOCK, n) } else { (round, n) };
         let lock = current(rng.random_range(0..=LOCKS));
         own.retain(|lock, _| *lock == current(lock.1));
         let expires = lock.1 == LOCKS;
@@ -326,11 +330,11 @@ pub fn locker(way: &Way, world: &World, id: usize, seed: u64) -> Vec<(LockId, lo
                 harness::pause();
                 continue;
             }
-            let ttl = if expires { json!(format!("{}ms", TTL.as_millis())) } else { json!("") };
+            let ttl = if expires { json!(format!("{}ms", SESSION_TTL.as_millis())) } else { json!("") };
             let body =
-                json!({"NodeChecks": [], "LockDelay": format!("{}ms", DELAY.as_millis()), "TTL": ttl}).to_string();
+                json!({"NodeChecks": [], "LockDelay": format!("{}ms", LOCK_DELAY.as_millis()), "TTL": ttl}).to_string();
             let start = world.now();
-            if let Outcome::Answer(answer) = outcome(http.ask("PUT", "/v1/session/create", body.as_bytes()))
+            if let Outcome::Answer(answer) = outcome(http.request("PUT", "/v1/session/create", body.as_bytes()))
                 && let Some(uuid) = answer.json()["ID"].as_str()
             {
                 let number = world.session(lock, uuid);
@@ -353,7 +357,7 @@ pub fn locker(way: &Way, world: &World, id: usize, seed: u64) -> Vec<(LockId, lo
             12..17 if expires => ("PUT", format!("/v1/session/renew/{session}"), locks::Call::Renew(number)),
             _ => {
                 let start = world.now();
-                let answer = match outcome(http.ask("GET", &path, b"")) {
+                let answer = match outcome(http.request("GET", &path, b"")) {
                     Outcome::Answer(answer) if answer.code == 200 => {
                         let json = answer.json();
                         match json[0]["Session"].as_str() {
@@ -370,10 +374,10 @@ pub fn locker(way: &Way, world: &World, id: usize, seed: u64) -> Vec<(LockId, lo
             }
         };
         let start = world.now();
-        let asked = http.ask(method, &path, b"held");
+        let result = http.request(method, &path, b"held");
         let invalid =
-            asked.as_ref().is_ok_and(|a| a.text().contains("invalid session") || a.text().contains("not found"));
-        let answer = match outcome(asked) {
+            result.as_ref().is_ok_and(|a| a.text().contains("invalid session") || a.text().contains("not found"));
+        let answer = match outcome(result) {
             _ if invalid => Some(locks::Answer::NoSession),
             Outcome::Answer(answer) if answer.code == 200 => {
                 Some(locks::Answer::Done(matches!(call, locks::Call::Renew(_)) || answer.text().trim() == "true"))
@@ -407,31 +411,31 @@ pub fn shown(answer: &Json) -> String {
 }
 
 /// Follows keys or a service by blocking queries; a view, which does not support them, by polling.
-pub fn watcher(way: &Way, world: &World, path: &str, last: &Last) -> Vec<WatchResponse> {
-    const WAIT: Duration = Duration::from_secs(60);
-    way.enter();
-    let mut http = way.client(WAIT + WAIT / 8);
+pub fn watcher(endpoint: &Endpoint, world: &World, path: &str, last: &Last) -> Vec<WatchResponse> {
+    const BLOCKING_WAIT: Duration = Duration::from_secs(60);
+    endpoint.enter();
+    let mut http = endpoint.client(BLOCKING_WAIT + BLOCKING_WAIT / 8);
     let (mut responses, mut had): (Vec<WatchResponse>, Index) = (Vec::new(), 0);
-    let mut life = way.life();
+    let mut incarnation = endpoint.incarnation();
     while world.goes_on() {
         let mark = if path.contains('?') { '&' } else { '?' };
         let start = world.now();
-        let server = (way.server, way.life());
+        let server = (endpoint.server, endpoint.incarnation());
         // After a restart, a server's own state is read from the beginning.
-        if life != server.1 && is_own(path) {
-            (life, had) = (server.1, 0);
+        if incarnation != server.1 && is_own(path) {
+            (incarnation, had) = (server.1, 0);
         }
         let view = path.contains("cached");
-        let wait = format!("{path}{mark}index={had}&wait={}s", WAIT.as_secs());
-        let asked = http.ask("GET", if view { path } else { &wait }, b"");
-        let answer = match asked {
+        let wait = format!("{path}{mark}index={had}&wait={}s", BLOCKING_WAIT.as_secs());
+        let result = http.request("GET", if view { path } else { &wait }, b"");
+        let answer = match result {
             Ok(answer) if matches!(answer.code, 200 | 404) => answer,
             _ => {
                 harness::pause();
                 continue;
             }
         };
-        if way.life() != server.1 {
+        if endpoint.incarnation() != server.1 {
             continue;
         }
         let value = shown(&answer.json());
@@ -446,7 +450,7 @@ pub fn watcher(way: &Way, world: &World, path: &str, last: &Last) -> Vec<WatchRe
             server,
             start,
             end: world.now(),
-            wait: u64::try_from(WAIT.as_nanos()).unwrap(),
+            wait: u64::try_from(BLOCKING_WAIT.as_nanos()).unwrap(),
             had,
             index,
             value: value.clone(),

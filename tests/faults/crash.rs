@@ -15,19 +15,19 @@ use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 use serde_json::json;
 
-use crate::datacenter::{FULL, Knob, READ_ONLY, Site, Way};
+use crate::datacenter::{Datacenter, Endpoint, FULL, Knob, READ_ONLY};
 
 /// Autopilot removes a replaced server after 10 s.
-const TAKEN_IN: Duration = Duration::from_secs(300);
+const REJOIN_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Acknowledged keys with their values.
 type Acknowledged = Arc<Mutex<BTreeMap<String, Vec<u8>>>>;
 
 /// Writes unique keys until `stop`, and records the acknowledged ones.
-fn writer(way: &Way, name: &str, seed: u64, stop: &AtomicBool, acknowledged: &Acknowledged) {
-    way.enter();
+fn writer(endpoint: &Endpoint, name: &str, seed: u64, stop: &AtomicBool, acknowledged: &Acknowledged) {
+    endpoint.enter();
     let mut rng = StdRng::seed_from_u64(seed);
-    let mut http = way.client(Duration::from_secs(3));
+    let mut http = endpoint.client(Duration::from_secs(3));
     for n in 0.. {
         if stop.load(Ordering::SeqCst) {
             return;
@@ -39,7 +39,7 @@ fn writer(way: &Way, name: &str, seed: u64, stop: &AtomicBool, acknowledged: &Ac
         if rng.random_range(0..4) > 0 {
             rng.fill(&mut value[..]);
         }
-        match http.ask("PUT", &format!("/v1/kv/{key}"), &value) {
+        match http.request("PUT", &format!("/v1/kv/{key}"), &value) {
             Ok(answer) if answer.code == 200 => drop(acknowledged.lock().unwrap().insert(key, value)),
             _ => harness::pause(),
         }
@@ -47,9 +47,9 @@ fn writer(way: &Way, name: &str, seed: u64, stop: &AtomicBool, acknowledged: &Ac
 }
 
 /// Keys below a prefix, as returned by a server.
-fn below(site: &Site, server: usize, prefix: &str) -> Result<BTreeMap<String, Vec<u8>>, String> {
+fn below(datacenter: &Datacenter, server: usize, prefix: &str) -> Result<BTreeMap<String, Vec<u8>>, String> {
     let path = format!("/v1/kv/{prefix}?recurse");
-    let answer = site.ask_within(server, Duration::from_secs(10), "GET", &path, b"")?;
+    let answer = datacenter.ask_within(server, Duration::from_secs(10), "GET", &path, b"")?;
     match answer.code {
         200 => {
             let json = answer.json();
@@ -67,8 +67,14 @@ fn below(site: &Site, server: usize, prefix: &str) -> Result<BTreeMap<String, Ve
 }
 
 /// Asserts that every acknowledged key is there with its value.
-pub fn verify(site: &Site, server: usize, prefix: &str, acknowledged: &BTreeMap<String, Vec<u8>>, after: &str) {
-    let found = wait("a read of what was written", SOON, || below(site, server, prefix));
+pub fn verify(
+    datacenter: &Datacenter,
+    server: usize,
+    prefix: &str,
+    acknowledged: &BTreeMap<String, Vec<u8>>,
+    after: &str,
+) {
+    let found = wait("a read of what was written", SOON, || below(datacenter, server, prefix));
     for (key, value) in acknowledged {
         let has = found.get(key);
         assert!(
@@ -78,26 +84,26 @@ pub fn verify(site: &Site, server: usize, prefix: &str, acknowledged: &BTreeMap<
             has.map(Vec::len),
             found.len(),
             acknowledged.len(),
-            site.node(server).name,
-            site.node(server).log(),
+            datacenter.node(server).name,
+            datacenter.node(server).log(),
         );
     }
 }
 
 /// Keeps one value of a round for later checks, and deletes the others.
 fn keep(
-    site: &Site,
+    datacenter: &Datacenter,
     server: usize,
     name: &str,
     acknowledged: &BTreeMap<String, Vec<u8>>,
-    kept: &mut BTreeMap<String, Vec<u8>>,
+    retained: &mut BTreeMap<String, Vec<u8>>,
 ) {
     let Some(value) = acknowledged.values().next() else { return };
     let key = format!("kept/{name}");
-    if site.ask(server, "PUT", &format!("/v1/kv/{key}"), value).is_ok_and(|a| a.code == 200) {
-        kept.insert(key, value.clone());
+    if datacenter.request(server, "PUT", &format!("/v1/kv/{key}"), value).is_ok_and(|a| a.code == 200) {
+        retained.insert(key, value.clone());
     }
-    let _ = site.ask(server, "DELETE", &format!("/v1/kv/{name}/?recurse"), b"");
+    let _ = datacenter.request(server, "DELETE", &format!("/v1/kv/{name}/?recurse"), b"");
 }
 
 /// Length of a file without its trailing zeros.
@@ -134,21 +140,21 @@ fn flip(raft: &Path, rng: &mut StdRng) -> (PathBuf, usize, Vec<u8>) {
 }
 
 /// Starts a server that may refuse. Returns its log, or `None` if it runs.
-pub fn start(site: &mut Site, i: usize) -> Option<String> {
-    site.start(i);
+pub fn start(datacenter: &mut Datacenter, i: usize) -> Option<String> {
+    datacenter.start(i);
     let refused = wait("a start, or its refusal", SOON, || {
-        let child = site.federation.nodes[i].child.as_mut().unwrap();
+        let child = datacenter.federation.nodes[i].child.as_mut().unwrap();
         if child.try_wait().unwrap().is_some() {
             return Ok(true);
         }
-        match site.ask(i, "GET", "/v1/status/leader", b"") {
+        match datacenter.request(i, "GET", "/v1/status/leader", b"") {
             Ok(answer) if answer.code == 200 => Ok(false),
             other => Err(format!("{other:?}")),
         }
     });
     refused.then(|| {
-        site.kill(i);
-        site.node(i).log()
+        datacenter.kill(i);
+        datacenter.node(i).log()
     })
 }
 
@@ -167,15 +173,24 @@ impl Drop for Stops<'_> {
     }
 }
 
-pub fn write_for_a_while(site: &Site, name: &str, rng: &mut StdRng, then: impl FnOnce()) -> BTreeMap<String, Vec<u8>> {
-    let (acknowledged, stop) = (Acknowledged::default(), AtomicBool::new(false));
+pub fn write_for_a_while(
+    datacenter: &Datacenter,
+    name: &str,
+    rng: &mut StdRng,
+    then: impl FnOnce(),
+) -> BTreeMap<String, Vec<u8>> {
+    let acknowledged = Acknowledged::default();
+    let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
         // Also on a panic in `then`, since the scope waits for its threads.
         let _stops = Stops(&stop);
         for w in 0..4 {
-            let (way, seed, acknowledged, stop) = (site.way(w % site.servers()), rng.random(), &acknowledged, &stop);
+            let endpoint = datacenter.endpoint(w % datacenter.servers());
+            let seed = rng.random();
+            let acknowledged = &acknowledged;
+            let stop = &stop;
             let name = format!("{name}/{w}");
-            scope.spawn(move || writer(&way, &name, seed, stop, acknowledged));
+            scope.spawn(move || writer(&endpoint, &name, seed, stop, acknowledged));
         }
         wait("a write", SOON, || (!acknowledged.lock().unwrap().is_empty()).then_some(()).ok_or("none".to_owned()));
         harness::beat(Instant::now() + Duration::from_millis(rng.random_range(0..250)));
@@ -184,81 +199,82 @@ pub fn write_for_a_while(site: &Site, name: &str, rng: &mut StdRng, then: impl F
     std::mem::take(&mut *acknowledged.lock().unwrap())
 }
 
-pub fn prepare(name: &str, servers: usize) -> Site {
+pub fn prepare(name: &str, servers: usize) -> Datacenter {
     let cut = json!({"raft_snapshot_threshold": 300, "raft_snapshot_interval": "0s", "raft_trailing_logs": 50});
-    let mut site = Site::prepare(name, servers, &cut);
+    let mut datacenter = Datacenter::prepare(name, servers, &cut);
     for i in 0..servers {
-        site.turn(i, Knob::Lose, 1);
-        site.turn(i, Knob::Torn, 40);
-        site.turn(i, Knob::Slow, 2000);
-        site.start(i);
+        datacenter.turn(i, Knob::Lose, 1);
+        datacenter.turn(i, Knob::Torn, 40);
+        datacenter.turn(i, Knob::Slow, 2000);
+        datacenter.start(i);
     }
-    site.settle(SOON);
-    site
+    datacenter.settle(SOON);
+    datacenter
 }
 
-/// Kills by process ID, since the writers share `site`.
-fn kill_now(site: &Site, servers: impl IntoIterator<Item = usize>) {
+/// Kills by process ID, since the writers share `datacenter`.
+fn kill_now(datacenter: &Datacenter, servers: impl IntoIterator<Item = usize>) {
     for i in servers {
-        if let Some(child) = &site.node(i).child {
+        if let Some(child) = &datacenter.node(i).child {
             harness::signal(child, "KILL");
         }
     }
 }
 
 fn seed() -> u64 {
-    let given = std::env::var("SEED").ok().and_then(|s| s.parse().ok());
-    given.unwrap_or_else(|| rand::random::<u32>().into())
+    let configured = std::env::var("SEED").ok().and_then(|s| s.parse().ok());
+    configured.unwrap_or_else(|| rand::random::<u32>().into())
 }
 
 fn rounds(short: usize, share: fn(usize) -> usize) -> usize {
-    let given = std::env::var("LENGTH").ok().and_then(|rounds| rounds.parse::<usize>().ok());
-    given.map_or(short, share)
+    let configured = std::env::var("LENGTH").ok().and_then(|rounds| rounds.parse::<usize>().ok());
+    configured.map_or(short, share)
 }
 
 /// A single server: its disk is the only copy.
 #[test]
 fn crash_alone() {
-    let (seed, rounds) = (seed(), rounds(7, |all| all * 4 / 5));
+    let seed = seed();
+    let rounds = rounds(7, |all| all * 4 / 5);
     println!("SEED={seed}: {rounds} rounds of one server");
     let mut rng = StdRng::seed_from_u64(seed);
-    let mut site = prepare("crash", 1);
-    let raft = site.node(0).dir.join("data/raft");
+    let mut datacenter = prepare("crash", 1);
+    let raft = datacenter.node(0).dir.join("data/raft");
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
-    let mut kept = BTreeMap::new();
+    let mut retained = BTreeMap::new();
     for round in 0..rounds {
         let name = format!("c{round}");
         let full = round % 7 == 5;
         let flipped = matches!(round % 7, 1 | 3 | 4);
         // Every second time all of the log is acknowledged, and nothing follows the damage that would reveal it.
         let calm = flipped && rng.random_range(0..2) == 0;
-        let acknowledged = write_for_a_while(&site, &name, &mut rng, || {
+        let acknowledged = write_for_a_while(&datacenter, &name, &mut rng, || {
             if full {
                 // Some writes hit the full disk.
-                site.turn(0, Knob::Error, FULL);
-                let refused = || site.ask(0, "PUT", "/v1/kv/full", b"x").is_ok_and(|a| a.code == 200);
+                datacenter.turn(0, Knob::Error, FULL);
+                let refused = || datacenter.request(0, "PUT", "/v1/kv/full", b"x").is_ok_and(|a| a.code == 200);
                 assert!(!refused(), "a write was acknowledged that no disk took");
             }
             if !calm && !full {
-                kill_now(&site, [0]);
+                kill_now(&datacenter, [0]);
             }
         });
         if full {
             // The server cannot trust its disk any more and exits with the reason.
             wait("a server without a disk to end", SOON, || {
-                let child = site.federation.nodes[0].child.as_mut().unwrap();
+                let child = datacenter.federation.nodes[0].child.as_mut().unwrap();
                 child.try_wait().unwrap().ok_or_else(|| "it runs".to_owned())
             });
-            let log = site.node(0).log();
+            let log = datacenter.node(0).log();
             assert!(log.contains("cannot go on") && log.contains("No space left on device"), "{log}");
         }
-        site.kill(0);
-        site.turn(0, Knob::Error, 0);
+        datacenter.kill(0);
+        datacenter.turn(0, Knob::Error, 0);
         let what = match round % 7 {
             _ if flipped => {
                 let (path, at, good) = flip(&raft, &mut rng);
                 let bad = std::fs::read(&path).unwrap();
-                match start(&mut site, 0) {
+                match start(&mut datacenter, 0) {
                     Some(refusal) => {
                         assert!(is_named(&refusal, &path), "byte {at} of {} was changed: {refusal}", path.display());
                         assert!(std::fs::read(&path).unwrap() == bad, "a damaged file was changed");
@@ -270,25 +286,25 @@ fn crash_alone() {
                 }
             }
             6 => {
-                site.turn(0, Knob::Error, READ_ONLY);
-                let refusal = start(&mut site, 0).expect("a start on a disk that cannot be written");
+                datacenter.turn(0, Knob::Error, READ_ONLY);
+                let refusal = start(&mut datacenter, 0).expect("a start on a disk that cannot be written");
                 assert!(refusal.contains("Read-only file system") && refusal.contains("data"), "{refusal}");
-                site.turn(0, Knob::Error, 0);
+                datacenter.turn(0, Knob::Error, 0);
                 "a read-only disk"
             }
             _ if full => "a full disk",
             _ => "kill -9",
         };
         *counts.entry(what).or_default() += 1;
-        if !site.is_up(0)
-            && let Some(refusal) = start(&mut site, 0)
+        if !datacenter.is_up(0)
+            && let Some(refusal) = start(&mut datacenter, 0)
         {
             panic!("round {round}, {what}: it does not start again: {refusal}");
         }
-        verify(&site, 0, &format!("{name}/"), &acknowledged, &format!("round {round}, {what}"));
-        keep(&site, 0, &name, &acknowledged, &mut kept);
+        verify(&datacenter, 0, &format!("{name}/"), &acknowledged, &format!("round {round}, {what}"));
+        keep(&datacenter, 0, &name, &acknowledged, &mut retained);
         if round % 20 == 19 || round + 1 == rounds {
-            verify(&site, 0, "kept/", &kept, "many rounds");
+            verify(&datacenter, 0, "kept/", &retained, "many rounds");
             println!("{:4} rounds: {counts:?}", round + 1);
         }
     }
@@ -297,15 +313,16 @@ fn crash_alone() {
 /// Three servers: at least one has every acknowledged write.
 #[test]
 fn crash_of_three() {
-    let (seed, rounds) = (seed(), rounds(3, |all| all / 5));
+    let seed = seed();
+    let rounds = rounds(3, |all| all / 5);
     println!("SEED={seed}: {rounds} rounds of three servers");
     let mut rng = StdRng::seed_from_u64(seed);
-    let mut site = prepare("crash3", 3);
+    let mut datacenter = prepare("crash3", 3);
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
-    let mut kept = BTreeMap::new();
+    let mut retained = BTreeMap::new();
     for round in 0..rounds {
         let name = format!("c{round}");
-        let leader = wait("a leader", SOON, || site.leader().ok_or("none".to_owned()));
+        let leader = wait("a leader", SOON, || datacenter.leader().ok_or("none".to_owned()));
         let other = (leader + rng.random_range(1..3)) % 3;
         let (what, victims) = match round % 10 {
             0 | 5 => ("all killed", vec![0, 1, 2]),
@@ -323,24 +340,24 @@ fn crash_of_three() {
         } else {
             0
         };
-        let acknowledged = write_for_a_while(&site, &name, &mut rng, || {
+        let acknowledged = write_for_a_while(&datacenter, &name, &mut rng, || {
             if error != 0 {
-                site.turn(leader, Knob::Error, error);
+                datacenter.turn(leader, Knob::Error, error);
                 // The others continue without it.
                 wait("a write without the leader's disk", SOON, || {
-                    let answer = site.ask(other, "PUT", &format!("/v1/kv/{name}/on"), b"on")?;
+                    let answer = datacenter.request(other, "PUT", &format!("/v1/kv/{name}/on"), b"on")?;
                     if answer.code == 200 { Ok(()) } else { Err(answer.text()) }
                 });
             }
-            kill_now(&site, victims.iter().copied());
+            kill_now(&datacenter, victims.iter().copied());
         });
-        victims.iter().for_each(|i| site.kill(*i));
-        victims.iter().for_each(|i| site.turn(*i, Knob::Error, 0));
-        let raft = site.node(victims[0]).dir.join("data/raft");
+        victims.iter().for_each(|i| datacenter.kill(*i));
+        victims.iter().for_each(|i| datacenter.turn(*i, Knob::Error, 0));
+        let raft = datacenter.node(victims[0]).dir.join("data/raft");
         let mut gone = what == "a lost directory";
         if what == "a flipped bit" {
             let (path, at, _) = flip(&raft, &mut rng);
-            if let Some(refusal) = start(&mut site, victims[0]) {
+            if let Some(refusal) = start(&mut datacenter, victims[0]) {
                 assert!(is_named(&refusal, &path), "byte {at} of {} was changed: {refusal}", path.display());
                 gone = true;
             }
@@ -350,39 +367,39 @@ fn crash_of_three() {
             std::fs::remove_dir_all(&raft).unwrap();
         }
         for i in victims.iter().copied().filter(|i| what != "a flipped bit" || gone && *i == victims[0]) {
-            if let Some(refusal) = start(&mut site, i) {
-                panic!("round {round}, {what}: {} does not start again: {refusal}", site.node(i).name);
+            if let Some(refusal) = start(&mut datacenter, i) {
+                panic!("round {round}, {what}: {} does not start again: {refusal}", datacenter.node(i).name);
             }
         }
-        site.settle(SOON);
+        datacenter.settle(SOON);
         if gone {
-            taken_in_anew(&site, victims[0], round);
+            taken_in_anew(&datacenter, victims[0], round);
         }
         *counts.entry(what).or_default() += 1;
         let reader = rng.random_range(0..3);
-        verify(&site, reader, &format!("{name}/"), &acknowledged, &format!("round {round}, {what}"));
-        keep(&site, reader, &name, &acknowledged, &mut kept);
+        verify(&datacenter, reader, &format!("{name}/"), &acknowledged, &format!("round {round}, {what}"));
+        keep(&datacenter, reader, &name, &acknowledged, &mut retained);
         if round % 20 == 19 || round + 1 == rounds {
-            verify(&site, reader, "kept/", &kept, "many rounds");
+            verify(&datacenter, reader, "kept/", &retained, "many rounds");
             println!("{:4} rounds of three: {counts:?}", round + 1);
         }
     }
 }
 
 /// Waits until a server that lost its log has caught up and is one of three voters, with its new identity only.
-fn taken_in_anew(site: &Site, i: usize, round: usize) {
+fn taken_in_anew(datacenter: &Datacenter, i: usize, round: usize) {
     let key = format!("anew/{round}");
     wait("a write", SOON, || {
-        let answer = site.ask_within(i, Duration::from_secs(10), "PUT", &format!("/v1/kv/{key}"), b"x")?;
+        let answer = datacenter.ask_within(i, Duration::from_secs(10), "PUT", &format!("/v1/kv/{key}"), b"x")?;
         if answer.code == 200 { Ok(()) } else { Err(answer.text()) }
     });
     wait("it to have what was written since", SOON, || {
-        let answer = site.ask(i, "GET", &format!("/v1/kv/{key}?stale"), b"")?;
+        let answer = datacenter.request(i, "GET", &format!("/v1/kv/{key}?stale"), b"")?;
         if answer.code == 200 { Ok(()) } else { Err(answer.text()) }
     });
-    wait("three voters", TAKEN_IN, || {
-        let at = site.leader().ok_or("no leader")?;
-        let servers = site.ask(at, "GET", "/v1/operator/raft/configuration", b"")?.json()["Servers"].clone();
+    wait("three voters", REJOIN_TIMEOUT, || {
+        let at = datacenter.leader().ok_or("no leader")?;
+        let servers = datacenter.request(at, "GET", "/v1/operator/raft/configuration", b"")?.json()["Servers"].clone();
         let servers = servers.as_array().cloned().unwrap_or_default();
         let names: BTreeSet<_> = servers.iter().filter(|s| s["Voter"] == true).map(|s| s["Node"].to_string()).collect();
         if servers.len() == 3 && names.len() == 3 { Ok(()) } else { Err(format!("{servers:?}")) }

@@ -60,7 +60,7 @@ fn flip(path: &Path) {
 }
 
 /// Contents of the server's files.
-fn kept(raft: &Path) -> Vec<(PathBuf, Vec<u8>)> {
+fn file_contents(raft: &Path) -> Vec<(PathBuf, Vec<u8>)> {
     let all = [files(&raft.join("wal"), "wal"), snapshots(raft), vec![raft.join("owner")]].concat();
     all.into_iter().filter_map(|path| Some((path.clone(), fs::read(path).ok()?))).collect()
 }
@@ -68,44 +68,44 @@ fn kept(raft: &Path) -> Vec<(PathBuf, Vec<u8>)> {
 #[test]
 fn damage_is_named() {
     let mut rng = StdRng::seed_from_u64(1);
-    let mut site = prepare("damage", 3);
-    let leader = wait("a leader", SOON, || site.leader().ok_or("none".to_owned()));
+    let mut datacenter = prepare("damage", 3);
+    let leader = wait("a leader", SOON, || datacenter.leader().ok_or("none".to_owned()));
     let victim = (leader + 1) % 3;
-    let raft = site.node(victim).dir.join("data/raft");
+    let raft = datacenter.node(victim).dir.join("data/raft");
     // Two snapshots, and a log that starts after the first of them.
     let mut rounds = 0;
     wait("two snapshots", SOON, || {
         rounds += 1;
-        write_for_a_while(&site, &format!("d{rounds}"), &mut rng, || {});
+        write_for_a_while(&datacenter, &format!("d{rounds}"), &mut rng, || {});
         let found = snapshots(&raft).len();
         if found == 2 { Ok(()) } else { Err(format!("{found}")) }
     });
-    let acknowledged = write_for_a_while(&site, "last", &mut rng, || {});
+    let acknowledged = write_for_a_while(&datacenter, "last", &mut rng, || {});
     // A follower that lags would be killed in the middle of a write, and damage to a torn write is no reason to refuse.
     wait("the follower to have all writes", SOON, || {
-        let answer = site.ask_within(victim, SOON, "GET", "/v1/kv/last/?keys&stale", b"")?;
+        let answer = datacenter.ask_within(victim, SOON, "GET", "/v1/kv/last/?keys&stale", b"")?;
         let keys = answer.text();
         let lacking = acknowledged.keys().filter(|key| !keys.contains(&format!("\"{key}\""))).count();
         if lacking == 0 { Ok(()) } else { Err(format!("{lacking} are not among {keys}")) }
     });
-    site.kill(victim);
-    let good = kept(&raft);
-    for (form, harm, says) in FORMS {
+    datacenter.kill(victim);
+    let good = file_contents(&raft);
+    for (form, harm, message) in FORMS {
         harm(&raft);
-        let bad = kept(&raft);
+        let bad = file_contents(&raft);
         assert!(bad != good, "{form}: nothing was done");
-        let refusal = start(&mut site, victim).unwrap_or_else(|| panic!("{form}: it runs"));
-        assert!(refusal.contains(says), "{form} has to be told as {says:?}: {refusal}");
-        assert!(kept(&raft) == bad, "{form}: something was changed");
+        let refusal = start(&mut datacenter, victim).unwrap_or_else(|| panic!("{form}: it runs"));
+        assert!(refusal.contains(message), "{form} has to be told as {message:?}: {refusal}");
+        assert!(file_contents(&raft) == bad, "{form}: something was changed");
         println!("{form}: {}", refusal.lines().last().unwrap_or_default());
         for (path, bytes) in good.iter().filter(|file| !bad.contains(file)) {
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(path, bytes).unwrap();
         }
     }
-    if let Some(refusal) = start(&mut site, victim) {
+    if let Some(refusal) = start(&mut datacenter, victim) {
         panic!("it does not start on what it had: {refusal}");
     }
-    site.settle(SOON);
-    verify(&site, victim, "last/", &acknowledged, "all that damage");
+    datacenter.settle(SOON);
+    verify(&datacenter, victim, "last/", &acknowledged, "all that damage");
 }

@@ -53,23 +53,23 @@ struct Net {
     spaces: Vec<Space>,
 }
 
-pub struct Site {
+pub struct Datacenter {
     pub federation: Federation,
     net: Option<Net>,
     /// Number of starts of each server, shared with the clients.
-    pub lives: Arc<Vec<AtomicUsize>>,
+    pub incarnations: Arc<Vec<AtomicUsize>>,
 }
 
 /// Address of a server for clients.
 #[derive(Clone)]
-pub struct Way {
+pub struct Endpoint {
     pub server: usize,
     pub addr: SocketAddr,
     space: Option<String>,
-    lives: Arc<Vec<AtomicUsize>>,
+    incarnations: Arc<Vec<AtomicUsize>>,
 }
 
-impl Way {
+impl Endpoint {
     /// Moves the calling thread into the clients' namespace. Call it once.
     pub fn enter(&self) {
         if let Some(space) = &self.space {
@@ -77,13 +77,13 @@ impl Way {
         }
     }
 
-    pub fn client(&self, patience: Duration) -> Client {
-        Client::new(self.addr, patience)
+    pub fn client(&self, timeout: Duration) -> Client {
+        Client::new(self.addr, timeout)
     }
 
     /// Number of the server's starts.
-    pub fn life(&self) -> usize {
-        self.lives[self.server].load(Ordering::SeqCst)
+    pub fn incarnation(&self) -> usize {
+        self.incarnations[self.server].load(Ordering::SeqCst)
     }
 }
 
@@ -106,7 +106,7 @@ pub fn shim(dir: &Path) -> Result<PathBuf, String> {
     }
 }
 
-impl Site {
+impl Datacenter {
     /// Prepares this many servers without starting them.
     pub fn prepare(name: &str, servers: usize, more: &Value) -> Self {
         let mut federation = Federation::prepare(name, 1, servers);
@@ -114,15 +114,20 @@ impl Site {
         let shim = shim(&federation.dir.0).unwrap();
         // In its own namespace, a dead server's ports cannot be taken.
         let net = lab::lacking().is_none().then(|| Net::new(name, servers));
-        let lives = Arc::new((0..servers).map(|_| AtomicUsize::new(0)).collect());
-        let site = Self { federation, net, lives };
-        let serfs: Vec<String> =
-            site.federation.nodes.iter().enumerate().map(|(i, n)| format!("{}:{}", site.ip(i), n.serf)).collect();
-        site.federation.configure(|node| {
-            let at = site.federation.nodes.iter().position(|n| n.name == node.name).unwrap();
+        let incarnations = Arc::new((0..servers).map(|_| AtomicUsize::new(0)).collect());
+        let datacenter = Self { federation, net, incarnations };
+        let serfs: Vec<String> = datacenter
+            .federation
+            .nodes
+            .iter()
+            .enumerate()
+            .map(|(i, n)| format!("{}:{}", datacenter.ip(i), n.serf))
+            .collect();
+        datacenter.federation.configure(|node| {
+            let at = datacenter.federation.nodes.iter().position(|n| n.name == node.name).unwrap();
             let join: Vec<&String> = serfs.iter().enumerate().filter(|(i, _)| *i != at).map(|(_, s)| s).collect();
             let mut config = json!({
-                "bind_addr": site.ip(at), "client_addr": site.ip(at), "retry_join": join, "session_ttl_min": "1s",
+                "bind_addr": datacenter.ip(at), "client_addr": datacenter.ip(at), "retry_join": join, "session_ttl_min": "1s",
                 "raft_snapshot_threshold": 60, "raft_snapshot_interval": "0s", "raft_trailing_logs": 5,
                 "limits": {"http_max_conns_per_client": 5000},
                 "autopilot": {"server_stabilization_time": "1s"},
@@ -130,8 +135,8 @@ impl Site {
             config.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
             config
         });
-        let mut site = site;
-        for node in &mut site.federation.nodes {
+        let mut datacenter = datacenter;
+        for node in &mut datacenter.federation.nodes {
             let control = node.dir.join("control");
             fs::write(&control, [0; 48]).unwrap();
             for (name, value) in [
@@ -142,7 +147,7 @@ impl Site {
                 node.env.push((name.to_owned(), value.to_string_lossy().into_owned()));
             }
         }
-        site
+        datacenter
     }
 
     pub fn servers(&self) -> usize {
@@ -157,10 +162,10 @@ impl Site {
         if self.net.is_some() { format!("10.77.{}.2", i + 1) } else { "127.0.0.1".to_owned() }
     }
 
-    pub fn way(&self, i: usize) -> Way {
+    pub fn endpoint(&self, i: usize) -> Endpoint {
         let addr = format!("{}:{}", self.ip(i), self.node(i).http).parse().unwrap();
         let space = self.net.as_ref().map(|net| net.hub.name.clone());
-        Way { server: i, addr, space, lives: Arc::clone(&self.lives) }
+        Endpoint { server: i, addr, space, incarnations: Arc::clone(&self.incarnations) }
     }
 
     pub fn is_up(&self, i: usize) -> bool {
@@ -168,7 +173,7 @@ impl Site {
     }
 
     pub fn start(&mut self, i: usize) {
-        self.lives[i].fetch_add(1, Ordering::SeqCst);
+        self.incarnations[i].fetch_add(1, Ordering::SeqCst);
         let node = &mut self.federation.nodes[i];
         match &self.net {
             Some(net) => net.spaces[i].within(|| node.launch("info")),
@@ -237,34 +242,34 @@ impl Site {
     }
 
     /// Sends a request with a timeout of 1 s.
-    pub fn ask(&self, i: usize, method: &str, path: &str, body: &[u8]) -> Result<Answer, String> {
+    pub fn request(&self, i: usize, method: &str, path: &str, body: &[u8]) -> Result<Answer, String> {
         self.ask_within(i, Duration::from_secs(1), method, path, body)
     }
 
-    /// As [`Site::ask`], with this timeout.
+    /// As [`Datacenter::request`], with this timeout.
     pub fn ask_within(
         &self,
         i: usize,
-        patience: Duration,
+        timeout: Duration,
         method: &str,
         path: &str,
         body: &[u8],
     ) -> Result<Answer, String> {
-        let way = self.way(i);
-        let asked = || {
-            way.enter();
-            way.client(patience).ask(method, path, body).map_err(|e| format!("{e:?}"))
+        let endpoint = self.endpoint(i);
+        let send = || {
+            endpoint.enter();
+            endpoint.client(timeout).request(method, path, body).map_err(|e| format!("{e:?}"))
         };
-        std::thread::scope(|scope| scope.spawn(asked).join()).unwrap()
+        std::thread::scope(|scope| scope.spawn(send).join()).unwrap()
     }
 
     /// The leader according to most servers.
     pub fn leader(&self) -> Option<usize> {
         let mut votes = vec![0; self.servers()];
         for i in (0..self.servers()).filter(|i| self.is_up(*i)) {
-            let said = self.ask(i, "GET", "/v1/status/leader", b"").map(|a| a.text()).unwrap_or_default();
-            let said = said.trim().trim_matches('"').to_owned();
-            let at = (0..self.servers()).find(|i| said == format!("{}:{}", self.ip(*i), self.node(*i).rpc));
+            let response = self.request(i, "GET", "/v1/status/leader", b"").map(|a| a.text()).unwrap_or_default();
+            let response = response.trim().trim_matches('"').to_owned();
+            let at = (0..self.servers()).find(|i| response == format!("{}:{}", self.ip(*i), self.node(*i).rpc));
             at.into_iter().for_each(|at| votes[at] += 1);
         }
         (0..self.servers()).max_by_key(|i| votes[*i]).filter(|i| votes[*i] * 2 > self.servers())
@@ -274,7 +279,7 @@ impl Site {
     pub fn settle(&self, within: Duration) -> usize {
         wait("a leader and all that run among its voters", within, || {
             let at = self.leader().ok_or("no leader")?;
-            let answer = self.ask(at, "GET", "/v1/operator/raft/configuration", b"")?.json();
+            let answer = self.request(at, "GET", "/v1/operator/raft/configuration", b"")?.json();
             let voters: BTreeSet<String> = answer["Servers"]
                 .as_array()
                 .into_iter()

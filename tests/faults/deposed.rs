@@ -9,7 +9,7 @@ use causeway_testkit::harness::{self, SOON, beat, wait};
 use rand::RngExt as _;
 use serde_json::json;
 
-use crate::datacenter::{Site, Way};
+use crate::datacenter::{Datacenter, Endpoint};
 
 /// Clients at the old leader, for each mode.
 const READERS: usize = 4;
@@ -34,14 +34,14 @@ struct Read {
     value: String,
 }
 
-fn read(way: &Way, mode: &'static str, key: &str, stop: &AtomicBool) -> Vec<Read> {
-    way.enter();
+fn read(endpoint: &Endpoint, mode: &'static str, key: &str, stop: &AtomicBool) -> Vec<Read> {
+    endpoint.enter();
     // A short timeout, so that requests queued at a paused server started only shortly before it resumes.
-    let mut client = way.client(Duration::from_millis(250));
+    let mut client = endpoint.client(Duration::from_millis(250));
     let mut all = Vec::new();
     while !stop.load(Ordering::SeqCst) {
         let began = Instant::now();
-        if let Ok(answer) = client.ask("GET", &format!("/v1/kv/{key}{mode}"), b"")
+        if let Ok(answer) = client.request("GET", &format!("/v1/kv/{key}{mode}"), b"")
             && answer.code == 200
         {
             all.push(Read { began, mode, value: answer.text() });
@@ -52,11 +52,11 @@ fn read(way: &Way, mode: &'static str, key: &str, stop: &AtomicBool) -> Vec<Read
 }
 
 /// Runs one round. Returns the number of judged reads, and the stale ones.
-fn round(site: &Site, fault: Fault, number: usize) -> (usize, Vec<String>) {
-    let old = site.settle(SOON);
+fn round(datacenter: &Datacenter, fault: Fault, number: usize) -> (usize, Vec<String>) {
+    let old = datacenter.settle(SOON);
     let key = format!("deposed/{number}");
     let path = format!("/v1/kv/{key}");
-    wait("the first write", SOON, || match site.ask(old, "PUT", &path, b"old") {
+    wait("the first write", SOON, || match datacenter.request(old, "PUT", &path, b"old") {
         Ok(answer) if answer.code == 200 => Ok(()),
         other => Err(format!("{other:?}")),
     });
@@ -64,44 +64,46 @@ fn round(site: &Site, fault: Fault, number: usize) -> (usize, Vec<String>) {
     let readers: Vec<_> = (0..READERS)
         .flat_map(|_| MODES)
         .map(|mode| {
-            let (way, key, stop) = (site.way(old), key.clone(), Arc::clone(&stop));
-            std::thread::spawn(move || read(&way, mode, &key, &stop))
+            let endpoint = datacenter.endpoint(old);
+            let key = key.clone();
+            let stop = Arc::clone(&stop);
+            std::thread::spawn(move || read(&endpoint, mode, &key, &stop))
         })
         .collect();
 
     // The followers have received a write, and their responses do not reach the leader.
     let began = Instant::now();
     if fault != Fault::Pause {
-        site.part(&[old], false, true);
+        datacenter.part(&[old], false, true);
     }
-    let way = site.way(old);
+    let endpoint = datacenter.endpoint(old);
     let write = std::thread::spawn(move || {
-        way.enter();
-        let _ = way.client(Duration::from_secs(1)).ask("PUT", "/v1/kv/deposed/in-flight", b"x");
+        endpoint.enter();
+        let _ = endpoint.client(Duration::from_secs(1)).request("PUT", "/v1/kv/deposed/in-flight", b"x");
     });
     beat(Instant::now() + Duration::from_millis(3));
     match fault {
-        Fault::Pause => site.pause(old, true),
-        _ => site.part(&[old], true, false),
+        Fault::Pause => datacenter.pause(old, true),
+        _ => datacenter.part(&[old], true, false),
     }
 
-    let others: Vec<usize> = (0..site.servers()).filter(|i| *i != old).collect();
+    let others: Vec<usize> = (0..datacenter.servers()).filter(|i| *i != old).collect();
     let mut tries = others.iter().cycle();
     wait("a write by the next leader", SOON, || {
         let at = *tries.next().ok_or("no other server")?;
-        let answer = site.ask(at, "PUT", &path, b"new")?;
+        let answer = datacenter.request(at, "PUT", &path, b"new")?;
         if answer.code == 200 { Ok(()) } else { Err(answer.text()) }
     });
     let acknowledged = Instant::now();
     // TCP retransmits the followers' responses 1.4 s after the first attempt.
     beat(began + Duration::from_millis(rand::rng().random_range(1250..1420)));
     match fault {
-        Fault::Pause => site.pause(old, false),
-        Fault::Cut => site.heal(),
+        Fault::Pause => datacenter.pause(old, false),
+        Fault::Cut => datacenter.heal(),
         Fault::HearsFirst => {
-            site.heal_to(old);
+            datacenter.heal_to(old);
             beat(Instant::now() + Duration::from_millis(700));
-            site.heal();
+            datacenter.heal();
         }
     }
     // Until the old leader answers again, in each mode.
@@ -110,7 +112,7 @@ fn round(site: &Site, fault: Fault, number: usize) -> (usize, Vec<String>) {
         .map(|mode| {
             wait("an answer of the old leader", SOON, || {
                 let began = Instant::now();
-                let answer = site.ask(old, "GET", &format!("{path}{mode}"), b"")?;
+                let answer = datacenter.request(old, "GET", &format!("{path}{mode}"), b"")?;
                 if answer.code == 200 { Ok(Read { began, mode, value: answer.text() }) } else { Err(answer.text()) }
             })
         })
@@ -120,11 +122,11 @@ fn round(site: &Site, fault: Fault, number: usize) -> (usize, Vec<String>) {
     reads.extend(readers.into_iter().flat_map(|reader| reader.join().expect("the reader ends")));
     let judged: Vec<&Read> = reads.iter().filter(|read| read.began > acknowledged).collect();
     let late = |read: &&Read| read.value != "new";
-    let say = |read: &Read| {
+    let describe = |read: &Read| {
         let after = read.began.duration_since(acknowledged);
         format!("{fault:?}: {} gave {:?}, asked {after:?} after \"new\" was acknowledged", read.mode, read.value)
     };
-    (judged.len(), judged.iter().copied().filter(late).map(say).collect())
+    (judged.len(), judged.iter().copied().filter(late).map(describe).collect())
 }
 
 /// `LENGTH`: duration; `FAULTS`: a selection.
@@ -134,18 +136,19 @@ fn deposed() {
     causeway_testkit::lab::require();
     let length =
         std::env::var("LENGTH").ok().and_then(|text| crate::linearizability::length(&text)).unwrap_or_default();
-    let wanted = std::env::var("FAULTS").ok();
-    let mut site = Site::prepare("deposed", 3, &json!({}));
-    (0..3).for_each(|i| site.start(i));
-    let faults = FAULTS.into_iter().filter(|fault| wanted.as_ref().is_none_or(|w| w.contains(&format!("{fault:?}"))));
+    let selected = std::env::var("FAULTS").ok();
+    let mut datacenter = Datacenter::prepare("deposed", 3, &json!({}));
+    (0..3).for_each(|i| datacenter.start(i));
+    let faults = FAULTS.into_iter().filter(|fault| selected.as_ref().is_none_or(|w| w.contains(&format!("{fault:?}"))));
     let faults: Vec<Fault> = faults.collect();
-    let (began, mut judged) = (Instant::now(), 0);
+    let began = Instant::now();
+    let mut judged = 0;
     for (number, fault) in faults.iter().cycle().enumerate() {
         if number >= faults.len() && began.elapsed() >= length {
             println!("{number} rounds, {judged} reads that began after the write");
             return;
         }
-        let (reads, old) = round(&site, *fault, number);
+        let (reads, old) = round(&datacenter, *fault, number);
         judged += reads;
         assert!(
             old.is_empty(),

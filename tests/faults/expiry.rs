@@ -11,16 +11,16 @@ use hickory_proto::rr::RecordType;
 
 use crate::datacenter::{Knob, shim};
 
-const DAYS: i64 = 400 * 24 * 3600 * 1_000_000_000;
+const CLOCK_JUMP_NS: i64 = 400 * 24 * 3600 * 1_000_000_000;
 
 fn turn_all(control: &Path, value: i64) {
     let file = fs::File::options().write(true).open(control).unwrap();
     file.write_all_at(&value.to_ne_bytes(), Knob::Day as u64 * 8).unwrap();
 }
 
-fn read(node: &Node, path: &str, wanted: &str) -> Result<(), String> {
+fn read(node: &Node, path: &str, expected: &str) -> Result<(), String> {
     let answer = harness::http::request(node.http, "GET", path, b"");
-    if answer.code == 200 && answer.text() == wanted {
+    if answer.code == 200 && answer.text() == expected {
         Ok(())
     } else {
         Err(format!("{} {}", answer.code, answer.text()))
@@ -67,10 +67,11 @@ fn all_certificates_expire_at_once_and_come_back() {
     let before = ["dc1", "dc2"].map(|dc| indexes(&federation, dc));
 
     // They expire, and the link breaks, so that it has to be established again. A frozen gateway's links time out within 8 s.
-    turn_all(&control, DAYS);
+    turn_all(&control, CLOCK_JUMP_NS);
     let gateway = federation.node("dc2-gateway").child.as_ref().unwrap();
     harness::signal(gateway, "STOP");
-    let (mut asked, mut refused) = (0, false);
+    let mut rounds = 0;
+    let mut refused = false;
     let began = Instant::now();
     while began.elapsed() < Duration::from_secs(15) || !refused {
         assert!(began.elapsed() < SOON, "the link does not break: nothing is tried");
@@ -79,8 +80,8 @@ fn all_certificates_expire_at_once_and_come_back() {
             harness::signal(gateway, "CONT");
         }
         for dc in ["dc1", "dc2"] {
-            asked += 1;
-            local(&federation, dc).unwrap_or_else(|e| panic!("{asked}: {dc} ceased to answer of itself: {e}"));
+            rounds += 1;
+            local(&federation, dc).unwrap_or_else(|e| panic!("{rounds}: {dc} ceased to answer of itself: {e}"));
         }
         harness::beat(Instant::now() + Duration::from_millis(100));
     }
@@ -97,7 +98,7 @@ fn all_certificates_expire_at_once_and_come_back() {
     turn_all(&control, 0);
     let began = Instant::now();
     wait("the link to be up again", SOON, || far(&federation));
-    println!("{asked} rounds of local reads with all certificates expired; linked again after {:?}", began.elapsed());
+    println!("{rounds} rounds of local reads with all certificates expired; linked again after {:?}", began.elapsed());
     for dc in ["dc1", "dc2"] {
         wait("the site's own answers", SOON, || local(&federation, dc));
     }

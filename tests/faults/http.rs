@@ -41,18 +41,18 @@ pub enum NoResponse {
 
 pub struct Client {
     addr: SocketAddr,
-    patience: Duration,
+    timeout: Duration,
     stream: Option<BufReader<TcpStream>>,
 }
 
 impl Client {
-    pub fn new(addr: SocketAddr, patience: Duration) -> Self {
-        Self { addr, patience, stream: None }
+    pub fn new(addr: SocketAddr, timeout: Duration) -> Self {
+        Self { addr, timeout, stream: None }
     }
 
-    pub fn ask(&mut self, method: &str, path: &str, body: &[u8]) -> Result<Answer, NoResponse> {
-        let kept = self.stream.take();
-        let mut stream = match kept {
+    pub fn request(&mut self, method: &str, path: &str, body: &[u8]) -> Result<Answer, NoResponse> {
+        let reused = self.stream.take();
+        let mut stream = match reused {
             Some(stream) => stream,
             None => {
                 let stream =
@@ -61,7 +61,7 @@ impl Client {
                 BufReader::new(stream)
             }
         };
-        match exchange(&mut stream, self.patience, method, path, body) {
+        match exchange(&mut stream, self.timeout, method, path, body) {
             Ok((answer, keep)) => {
                 self.stream = keep.then_some(stream);
                 Ok(answer)
@@ -73,12 +73,12 @@ impl Client {
 
 fn exchange(
     stream: &mut BufReader<TcpStream>,
-    patience: Duration,
+    timeout: Duration,
     method: &str,
     path: &str,
     body: &[u8],
 ) -> std::io::Result<(Answer, bool)> {
-    stream.get_ref().set_read_timeout(Some(patience))?;
+    stream.get_ref().set_read_timeout(Some(timeout))?;
     let mut request =
         format!("{method} {path} HTTP/1.1\r\nHost: faults\r\nContent-Length: {}\r\n\r\n", body.len()).into_bytes();
     request.extend_from_slice(body);
@@ -101,11 +101,11 @@ fn exchange(
         }
         answer.headers.extend(line.split_once(": ").map(|(k, v)| (k.to_owned(), v.to_owned())));
     }
-    let says = |name: &str, value: &str| {
+    let has_header = |name: &str, value: &str| {
         answer.headers.iter().any(|(k, v)| k.eq_ignore_ascii_case(name) && v.eq_ignore_ascii_case(value))
     };
-    let keep = !says("connection", "close");
-    if says("transfer-encoding", "chunked") {
+    let keep = !has_header("connection", "close");
+    if has_header("transfer-encoding", "chunked") {
         loop {
             let size = usize::from_str_radix(&next(stream)?, 16).map_err(|_| bad("no size of a chunk"))?;
             let mut chunk = vec![0; size + 2];

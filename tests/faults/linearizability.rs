@@ -16,12 +16,13 @@ use serde_json::json;
 use crate::check::stale::{Index, Sighting};
 use crate::check::{locks, registers, stale, watch};
 use crate::clients::{
-    DELAY, KeyClient, LOCKS, Last, LockId, PAIRS, PairId, Registers, TTL, World, is_own, locker, shown, watcher,
+    KeyClient, LOCK_DELAY, LOCKS, Last, LockId, PAIRS, PairId, Registers, SESSION_TTL, World, is_own, locker, shown,
+    watcher,
 };
-use crate::datacenter::{FULL, Knob, Site};
+use crate::datacenter::{Datacenter, FULL, Knob};
 
 /// Tolerance for stale reads: a server has to apply what it knows to be committed, and may wait for a processor.
-const GRACE: Duration = Duration::from_millis(1000);
+const STALENESS_TOLERANCE: Duration = Duration::from_millis(1000);
 /// Paths that are watched at each server.
 const WATCHED: [&str; 6] = [
     "/v1/kv/watch/a",
@@ -66,8 +67,8 @@ fn possible() -> Vec<Fault> {
     faults.extend([Cut, Mute, Deaf, Partial, CutFollower]);
     faults.extend([Full, Slow, Day, Monotonic]);
     // Selects some.
-    if let Ok(wanted) = std::env::var("FAULTS") {
-        faults.retain(|fault| wanted.split(',').any(|name| name == format!("{fault:?}")));
+    if let Ok(selected) = std::env::var("FAULTS") {
+        faults.retain(|fault| selected.split(',').any(|name| name == format!("{fault:?}")));
     }
     assert!(!faults.is_empty(), "none of the wanted faults is possible here");
     faults
@@ -75,88 +76,91 @@ fn possible() -> Vec<Fault> {
 
 /// Injects a fault. Returns the servers that must be restarted at its end.
 fn begin(
-    site: &mut Site,
+    datacenter: &mut Datacenter,
     fault: Fault,
     leader: usize,
     rng: &mut StdRng,
     world: &World,
     jumps: &mut Vec<locks::Jump>,
 ) -> Vec<usize> {
-    let others: Vec<usize> = (0..site.servers()).filter(|i| *i != leader).collect();
+    let others: Vec<usize> = (0..datacenter.servers()).filter(|i| *i != leader).collect();
     let other = others[rng.random_range(0..others.len())];
     // Always a minority.
-    let with_another = site.servers() > 3 && rng.random_range(0..2) == 0;
+    let with_another = datacenter.servers() > 3 && rng.random_range(0..2) == 0;
     let struck = if with_another { vec![leader, other] } else { vec![leader] };
     let mut dead = Vec::new();
     let mut again = Vec::new();
     match fault {
         Kill => dead = struck,
         KillFollower => dead.push(other),
-        KillAll => dead.extend(0..site.servers()),
-        Pause => struck.iter().for_each(|i| site.pause(*i, true)),
-        PauseFollower => site.pause(other, true),
-        Cut => site.part(&struck, true, true),
-        CutFollower => site.part(&[other], true, true),
-        Mute => site.part(&struck, true, false),
-        Deaf => site.part(&struck, false, true),
+        KillAll => dead.extend(0..datacenter.servers()),
+        Pause => struck.iter().for_each(|i| datacenter.pause(*i, true)),
+        PauseFollower => datacenter.pause(other, true),
+        Cut => datacenter.part(&struck, true, true),
+        CutFollower => datacenter.part(&[other], true, true),
+        Mute => datacenter.part(&struck, true, false),
+        Deaf => datacenter.part(&struck, false, true),
         Partial => {
-            site.cut(leader, other);
-            site.cut(other, leader);
+            datacenter.cut(leader, other);
+            datacenter.cut(other, leader);
         }
         Full => {
-            struck.iter().for_each(|i| site.turn(*i, Knob::Error, FULL));
+            struck.iter().for_each(|i| datacenter.turn(*i, Knob::Error, FULL));
             // A running server does not trust a log again after a failed write.
             again = struck;
         }
-        Slow => struck.iter().for_each(|i| site.turn(*i, Knob::Slow, 200_000)),
+        Slow => struck.iter().for_each(|i| datacenter.turn(*i, Knob::Slow, 200_000)),
         Day => {
             let minutes = rng.random_range(10..50) * if rng.random_range(0..2) == 0 { 1 } else { -1 };
-            site.turn(leader, Knob::Day, minutes * 60_000_000_000);
+            datacenter.turn(leader, Knob::Day, minutes * 60_000_000_000);
         }
         // Less than the extra time that a session has beyond its TTL, which equals the TTL.
         Monotonic => {
-            let (from, by) = (world.now(), rng.random_range(200..1500) * 1_000_000_u32);
-            site.advance(leader, Knob::Monotonic, i64::from(by));
+            let from = world.now();
+            let by = rng.random_range(200..1500) * 1_000_000_u32;
+            datacenter.advance(leader, Knob::Monotonic, i64::from(by));
             jumps.push(locks::Jump { from, until: world.now(), by: by.into() });
         }
         Transfer => {
-            let _ = site.ask(other, "PUT", "/v1/operator/raft/transfer-leader", b"");
+            let _ = datacenter.request(other, "PUT", "/v1/operator/raft/transfer-leader", b"");
         }
         Nothing => {}
     }
-    dead.iter().for_each(|i| site.kill(*i));
+    dead.iter().for_each(|i| datacenter.kill(*i));
     again.extend(dead);
     again
 }
 
 /// Ends all faults.
-fn end(site: &mut Site, again: Vec<usize>) {
-    site.heal();
-    (0..site.servers()).for_each(|i| site.pause(i, false));
-    for i in 0..site.servers() {
-        site.turn(i, Knob::Error, 0);
-        site.turn(i, Knob::Slow, 3000);
+fn end(datacenter: &mut Datacenter, again: Vec<usize>) {
+    datacenter.heal();
+    (0..datacenter.servers()).for_each(|i| datacenter.pause(i, false));
+    for i in 0..datacenter.servers() {
+        datacenter.turn(i, Knob::Error, 0);
+        datacenter.turn(i, Knob::Slow, 3000);
     }
     for i in again {
-        site.kill(i);
-        site.start(i);
+        datacenter.kill(i);
+        datacenter.start(i);
     }
 }
 
 /// Writes to the watched keys and service through any server that accepts it; `None` after `within`.
-fn mark(site: &Site, name: &str, within: Duration) -> Option<()> {
+fn mark(datacenter: &Datacenter, name: &str, within: Duration) -> Option<()> {
     let began = Instant::now();
     let mut tries = 0;
     for path in ["/v1/kv/watch/a", "/v1/kv/watch/b", "/v1/catalog/register"] {
         loop {
-            let server = tries % site.servers();
+            let server = tries % datacenter.servers();
             tries += 1;
             let mut text = format!("{name}.{tries}");
             if path.ends_with("register") {
                 let service = json!({"Service": "watched", "Tags": [BASE64.encode(text)]});
                 text = json!({"Node": "watched", "Address": "10.0.0.1", "Service": service}).to_string();
             }
-            if site.is_up(server) && site.ask(server, "PUT", path, text.as_bytes()).is_ok_and(|a| a.code == 200) {
+            if datacenter.is_up(server)
+                && datacenter.request(server, "PUT", path, text.as_bytes()).is_ok_and(|a| a.code == 200)
+            {
                 break;
             }
             if began.elapsed() > within {
@@ -168,24 +172,24 @@ fn mark(site: &Site, name: &str, within: Duration) -> Option<()> {
     Some(())
 }
 
-fn await_mark(site: &Site, watchers: &[(String, Last)], name: &str) {
+fn await_mark(datacenter: &Datacenter, watchers: &[(String, Last)], name: &str) {
     // A prefix of the text that no other mark has, in whole base64 groups of three bytes.
     let text = format!("{name}.");
-    let wanted = BASE64.encode(&text.as_bytes()[..text.len() / 3 * 3]);
-    let says = |text: &str| !text.is_empty() && text.split_terminator(';').all(|entry| entry.contains(&wanted));
-    for (who, last) in watchers {
-        wait(&format!("{who} to be told of {name}"), SOON, || {
+    let selected = BASE64.encode(&text.as_bytes()[..text.len() / 3 * 3]);
+    let mentions = |text: &str| !text.is_empty() && text.split_terminator(';').all(|entry| entry.contains(&selected));
+    for (watcher, last) in watchers {
+        wait(&format!("{watcher} to be told of {name}"), SOON, || {
             let last = last.lock().unwrap().clone();
-            if says(&last) {
+            if mentions(&last) {
                 return Ok(());
             }
             // An older, unacknowledged mark may be applied after this one. Then write this one again.
             let stands = |path| {
-                let answer = site.ask(0, "GET", path, b"").ok().filter(|answer| answer.code == 200);
-                answer.is_none_or(|answer| says(&shown(&answer.json())))
+                let answer = datacenter.request(0, "GET", path, b"").ok().filter(|answer| answer.code == 200);
+                answer.is_none_or(|answer| mentions(&shown(&answer.json())))
             };
             if !(stands("/v1/kv/watch/?recurse&consistent") && stands("/v1/health/service/watched?consistent")) {
-                mark(site, name, SOON);
+                mark(datacenter, name, SOON);
             }
             Err(last)
         });
@@ -204,15 +208,15 @@ struct Harvest {
 pub fn run(servers: usize, length: Duration, seed: u64) {
     println!("SEED={seed} SERVERS={servers} LENGTH={}s", length.as_secs());
     let mut rng = StdRng::seed_from_u64(seed);
-    let mut site = Site::prepare(&format!("linear{servers}"), servers, &json!({}));
+    let mut datacenter = Datacenter::prepare(&format!("linear{servers}"), servers, &json!({}));
     for i in 0..servers {
-        site.turn(i, Knob::Lose, 1);
-        site.turn(i, Knob::Torn, 30);
-        site.turn(i, Knob::Slow, 3000);
-        site.start(i);
+        datacenter.turn(i, Knob::Lose, 1);
+        datacenter.turn(i, Knob::Torn, 30);
+        datacenter.turn(i, Knob::Slow, 3000);
+        datacenter.start(i);
     }
-    site.settle(SOON);
-    mark(&site, "m:begin", SOON).expect("a write to each watched key");
+    datacenter.settle(SOON);
+    mark(&datacenter, "m:begin", SOON).expect("a write to each watched key");
 
     let world = World::new();
     let mut keys = Vec::new();
@@ -220,18 +224,22 @@ pub fn run(servers: usize, length: Duration, seed: u64) {
     let mut watchers = Vec::new();
     let mut lasts: Vec<(String, Last)> = Vec::new();
     for server in 0..servers {
-        let way = site.way(server);
+        let endpoint = datacenter.endpoint(server);
         for n in 0..3 {
-            let (client, seed) = (KeyClient::new(way.clone(), Arc::clone(&world), server * 10 + n), rng.random());
+            let client = KeyClient::new(endpoint.clone(), Arc::clone(&world), server * 10 + n);
+            let seed = rng.random();
             keys.push(std::thread::spawn(move || client.run(seed)));
         }
-        let (way_, world_, seed) = (way.clone(), Arc::clone(&world), rng.random());
+        let way_ = endpoint.clone();
+        let world_ = Arc::clone(&world);
+        let seed = rng.random();
         lockers.push(std::thread::spawn(move || locker(&way_, &world_, server, seed)));
         for path in WATCHED {
             let last = Last::new(Mutex::default());
-            lasts.push((format!("{path} at {}", site.node(server).name), Arc::clone(&last)));
-            let (way, world) = (way.clone(), Arc::clone(&world));
-            watchers.push((path, std::thread::spawn(move || watcher(&way, &world, path, &last))));
+            lasts.push((format!("{path} at {}", datacenter.node(server).name), Arc::clone(&last)));
+            let endpoint = endpoint.clone();
+            let world = Arc::clone(&world);
+            watchers.push((path, std::thread::spawn(move || watcher(&endpoint, &world, path, &last))));
         }
     }
 
@@ -246,30 +254,30 @@ pub fn run(servers: usize, length: Duration, seed: u64) {
             if turn.is_empty() {
                 turn = possible();
             }
-            let leader = site.leader().unwrap_or(0);
+            let leader = datacenter.leader().unwrap_or(0);
             let fault = turn.swap_remove(rng.random_range(0..turn.len()));
             harness::beat(Instant::now() + Duration::from_millis(rng.random_range(100..600)));
-            println!("{:7.3} round {round}: {fault:?} of {}", world.now() as f64 / 1e9, site.node(leader).name);
-            let dead = begin(&mut site, fault, leader, &mut rng, &world, &mut jumps);
+            println!("{:7.3} round {round}: {fault:?} of {}", world.now() as f64 / 1e9, datacenter.node(leader).name);
+            let dead = begin(&mut datacenter, fault, leader, &mut rng, &world, &mut jumps);
             let name = format!("m:{round:06}");
             // A mark during the fault: readers that miss it must receive it afterwards, without another change.
-            let patience = Duration::from_secs(if dead.len() == servers { 0 } else { 5 });
-            let marked = mark(&site, &name, patience).is_some();
+            let timeout = Duration::from_secs(if dead.len() == servers { 0 } else { 5 });
+            let marked = mark(&datacenter, &name, timeout).is_some();
             harness::beat(Instant::now() + Duration::from_millis(rng.random_range(100..1200)));
-            end(&mut site, dead);
+            end(&mut datacenter, dead);
             let healed = Instant::now();
-            site.settle(SOON);
+            datacenter.settle(SOON);
             let well = healed.elapsed();
             if !marked {
-                mark(&site, &name, SOON).expect("a write to each watched key after everything was put right");
+                mark(&datacenter, &name, SOON).expect("a write to each watched key after everything was put right");
             }
-            await_mark(&site, &lasts, &name);
+            await_mark(&datacenter, &lasts, &name);
             let entry = done.entry(fault).or_default();
             *entry = (entry.0 + 1, entry.1.max(well));
             // Read the results of this round from all servers.
             last_reads.extend((0..PAIRS).map(|pair| (round, pair)));
             world.round.fetch_add(1, Ordering::SeqCst);
-            read_all(&site, &world, (0..PAIRS).map(|pair| (round, pair)), &mut keys);
+            read_all(&datacenter, &world, (0..PAIRS).map(|pair| (round, pair)), &mut keys);
         }
     }));
     if let Err(panic) = rounds {
@@ -280,9 +288,9 @@ pub fn run(servers: usize, length: Duration, seed: u64) {
         std::panic::resume_unwind(panic);
     }
     // Everything acknowledged is still there.
-    read_all(&site, &world, last_reads.into_iter(), &mut keys);
+    read_all(&datacenter, &world, last_reads.into_iter(), &mut keys);
     world.stop.store(true, Ordering::SeqCst);
-    mark(&site, "m:finished", SOON).expect("a last write to each watched key");
+    mark(&datacenter, "m:finished", SOON).expect("a last write to each watched key");
     let mut harvest = Harvest {
         keys: keys.into_iter().map(|thread| thread.join().unwrap()).collect(),
         locks: lockers.into_iter().flat_map(|thread| thread.join().unwrap()).collect(),
@@ -290,7 +298,8 @@ pub fn run(servers: usize, length: Duration, seed: u64) {
         ..Harvest::default()
     };
     for (path, thread) in watchers {
-        let (name, own) = (path.split('?').next().unwrap().to_owned(), is_own(path));
+        let name = path.split('?').next().unwrap().to_owned();
+        let own = is_own(path);
         harvest.watches.entry((name, own)).or_default().push(thread.join().unwrap());
     }
     println!("faults, how often, and the longest until all was well: {done:?}");
@@ -305,18 +314,19 @@ pub fn run(servers: usize, length: Duration, seed: u64) {
 
 /// Reads these pairs from the servers in turn, as another client.
 fn read_all(
-    site: &Site,
+    datacenter: &Datacenter,
     world: &Arc<World>,
     pairs: impl Iterator<Item = PairId>,
     keys: &mut Vec<std::thread::JoinHandle<Registers>>,
 ) {
     let pairs: Vec<PairId> = pairs.collect();
-    let (ways, world, id) =
-        ((0..site.servers()).map(|i| site.way(i)).collect::<Vec<_>>(), Arc::clone(world), 1000 + keys.len());
+    let endpoints = (0..datacenter.servers()).map(|i| datacenter.endpoint(i)).collect::<Vec<_>>();
+    let world = Arc::clone(world);
+    let id = 1000 + keys.len();
     let thread = std::thread::spawn(move || {
-        ways[0].enter();
+        endpoints[0].enter();
         let mut readers: Vec<KeyClient> =
-            ways.into_iter().map(|way| KeyClient::new(way, Arc::clone(&world), id).patient()).collect();
+            endpoints.into_iter().map(|endpoint| KeyClient::new(endpoint, Arc::clone(&world), id).patient()).collect();
         for (n, pair) in pairs.into_iter().enumerate() {
             for slot in 0..2 {
                 let at = n % readers.len();
@@ -388,7 +398,7 @@ fn judge(harvest: &Harvest) -> Vec<String> {
             .collect();
         let known = indexes.get(at).into_iter().flatten();
         let acknowledged = known.filter_map(|(index, value)| Some((*index, *acked.get(value)?))).collect();
-        match stale::check(sightings, &acknowledged, u64::try_from(GRACE.as_nanos()).unwrap()) {
+        match stale::check(sightings, &acknowledged, u64::try_from(STALENESS_TOLERANCE.as_nanos()).unwrap()) {
             Ok(age) => oldest = oldest.max(age),
             Err(reason) => wrong.push(format!("stale, {at:?}: {reason}")),
         }
@@ -399,13 +409,13 @@ fn judge(harvest: &Harvest) -> Vec<String> {
     for (lock, op) in &harvest.locks {
         by_lock.entry(*lock).or_default().push(op.clone());
     }
-    let mut held = [0, 0];
+    let mut hold_counts = [0, 0];
     for (lock, history) in &mut by_lock {
         history.sort_by_key(|op| op.start);
         let expires = lock.1 == LOCKS;
         let nanos = |duration: Duration| u64::try_from(duration.as_nanos()).unwrap();
-        match locks::exclusive(history, expires.then(|| nanos(TTL)), nanos(DELAY), &harvest.jumps) {
-            Ok(count) => held[usize::from(expires)] += count,
+        match locks::exclusive(history, expires.then(|| nanos(SESSION_TTL)), nanos(LOCK_DELAY), &harvest.jumps) {
+            Ok(count) => hold_counts[usize::from(expires)] += count,
             Err(reason) => wrong.push(format!("lock {lock:?}: {reason}")),
         }
         if !expires && let Err(reason) = locks::linearizable(history) {
@@ -415,21 +425,21 @@ fn judge(harvest: &Harvest) -> Vec<String> {
     println!(
         "locks: {} operations; held {} times, with sessions that expire {} times",
         harvest.locks.len(),
-        held[0],
-        held[1]
+        hold_counts[0],
+        hold_counts[1]
     );
 
-    let mut told = 0;
+    let mut notifications = 0;
     for ((path, stale), readers) in &harvest.watches {
         let mut values = BTreeMap::new();
         for reader in readers {
-            told += reader.len();
+            notifications += reader.len();
             if let Err(reason) = watch::check(reader, *stale, &mut values) {
                 wrong.push(format!("watch of {path}: {reason}"));
             }
         }
     }
-    println!("blocking readers were told {told} times");
+    println!("blocking readers were told {notifications} times");
     wrong
 }
 

@@ -7,7 +7,7 @@ use causeway_testkit::harness::{SOON, blink, wait};
 use serde_json::json;
 
 use crate::crash::files;
-use crate::datacenter::Site;
+use crate::datacenter::Datacenter;
 
 /// Clients that write the log.
 const WRITERS: usize = 16;
@@ -16,38 +16,38 @@ const WRITERS: usize = 16;
 fn long_log() {
     let var = |name: &str, or: usize| std::env::var(name).ok().and_then(|v| v.parse().ok()).unwrap_or(or);
     let (size, value) = (var("LOG_MB", 2) << 20, vec![7; var("VALUE", 4096)]);
-    let mut site = Site::prepare("long-log", 1, &json!({"raft_snapshot_threshold": 1_000_000_000}));
-    site.start(0);
-    site.settle(SOON);
+    let mut datacenter = Datacenter::prepare("long-log", 1, &json!({"raft_snapshot_threshold": 1_000_000_000}));
+    datacenter.start(0);
+    datacenter.settle(SOON);
     let written = AtomicUsize::new(0);
     std::thread::scope(|scope| {
         for _ in 0..WRITERS {
             scope.spawn(|| {
-                let way = site.way(0);
-                way.enter();
-                let mut client = way.client(Duration::from_secs(30));
+                let endpoint = datacenter.endpoint(0);
+                endpoint.enter();
+                let mut client = endpoint.client(Duration::from_secs(30));
                 loop {
                     // At most a hundred thousand keys, so that memory does not matter.
                     let n = written.fetch_add(1, Ordering::SeqCst);
                     if n * value.len() > size {
                         return;
                     }
-                    let answer = client.ask("PUT", &format!("/v1/kv/{}", n % 100_000), &value).expect("an answer");
+                    let answer = client.request("PUT", &format!("/v1/kv/{}", n % 100_000), &value).expect("an answer");
                     assert_eq!(answer.code, 200, "{}", answer.text());
                 }
             });
         }
     });
-    site.kill(0);
-    let segments = files(&site.node(0).dir.join("data/raft/wal"), "wal");
+    datacenter.kill(0);
+    let segments = files(&datacenter.node(0).dir.join("data/raft/wal"), "wal");
     let began = Instant::now();
-    site.start(0);
-    let way = site.way(0);
+    datacenter.start(0);
+    let endpoint = datacenter.endpoint(0);
     let took = std::thread::scope(|scope| {
         let first = scope.spawn(|| {
-            way.enter();
+            endpoint.enter();
             wait("an answer", SOON, || {
-                let answer = way.client(Duration::from_secs(10)).ask("GET", "/v1/kv/1?raw", b"");
+                let answer = endpoint.client(Duration::from_secs(10)).request("GET", "/v1/kv/1?raw", b"");
                 blink();
                 if answer.as_ref().is_ok_and(|a| a.code == 200) { Ok(()) } else { Err(format!("{answer:?}")) }
             });

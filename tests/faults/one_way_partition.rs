@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 use causeway_testkit::harness::{self, SOON, wait};
 use serde_json::json;
 
-use crate::datacenter::Site;
+use crate::datacenter::Datacenter;
 
-fn term(site: &Site, i: usize) -> u64 {
+fn term(datacenter: &Datacenter, i: usize) -> u64 {
     wait("the server's term", SOON, || {
-        let all = site.ask(i, "GET", "/v1/agent/self", b"")?.json();
+        let all = datacenter.request(i, "GET", "/v1/agent/self", b"")?.json();
         let term = all["Stats"]["raft"]["term"].as_str().and_then(|text| text.parse().ok());
         term.ok_or_else(|| all["Stats"].to_string())
     })
@@ -20,26 +20,29 @@ fn term(site: &Site, i: usize) -> u64 {
 /// Runs each direction for this time.
 fn run(length: Duration) {
     // A busy machine may silence a leader for a second. One election is tolerated.
-    let mut site = Site::prepare("halfcut", 3, &json!({"performance": {"raft_multiplier": 3}}));
-    (0..3).for_each(|i| site.start(i));
+    let mut datacenter = Datacenter::prepare("halfcut", 3, &json!({"performance": {"raft_multiplier": 3}}));
+    (0..3).for_each(|i| datacenter.start(i));
     for deaf in [true, false] {
-        let leader = site.settle(SOON);
+        let leader = datacenter.settle(SOON);
         let cut = (0..3).find(|i| *i != leader).expect("a follower");
-        let before = term(&site, leader);
+        let before = term(&datacenter, leader);
 
         // Clients of the two connected servers; writes are not retried.
         let stop = Arc::new(AtomicBool::new(false));
         let writers: Vec<_> = (0..3)
             .filter(|i| *i != cut)
             .map(|i| {
-                let (way, stop) = (site.way(i), Arc::clone(&stop));
+                let endpoint = datacenter.endpoint(i);
+                let stop = Arc::clone(&stop);
                 std::thread::spawn(move || {
-                    way.enter();
-                    let mut client = way.client(SOON);
-                    let (mut written, mut failed, mut longest) = (0, Vec::new(), Duration::ZERO);
+                    endpoint.enter();
+                    let mut client = endpoint.client(SOON);
+                    let mut written = 0;
+                    let mut failed = Vec::new();
+                    let mut longest = Duration::ZERO;
                     while !stop.load(Ordering::SeqCst) {
                         let began = Instant::now();
-                        match client.ask("PUT", &format!("/v1/kv/cut/{i}/{written}"), b"x") {
+                        match client.request("PUT", &format!("/v1/kv/cut/{i}/{written}"), b"x") {
                             Ok(answer) if answer.code == 200 => written += 1,
                             Ok(answer) => failed.push(format!("{} {}", answer.code, answer.text())),
                             Err(error) => failed.push(format!("{error:?}")),
@@ -53,17 +56,17 @@ fn run(length: Duration) {
             .collect();
         for i in (0..3).filter(|i| *i != cut) {
             if deaf {
-                site.cut(i, cut);
+                datacenter.cut(i, cut);
             } else {
-                site.cut(cut, i);
+                datacenter.cut(cut, i);
             }
         }
         let began = Instant::now();
         harness::beat(began + length);
-        site.heal();
-        site.settle(SOON);
+        datacenter.heal();
+        datacenter.settle(SOON);
         stop.store(true, Ordering::SeqCst);
-        let after = term(&site, leader);
+        let after = term(&datacenter, leader);
         let what = if deaf { "deaf" } else { "mute" };
         for writer in writers {
             let (written, failed, longest) = writer.join().expect("the writer ends");

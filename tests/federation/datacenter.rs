@@ -388,7 +388,8 @@ impl Datacenter {
         let mut tags =
             vec![(tag::DC, self.name.clone()), (tag::ID, identity.name.clone()), (tag::ROLE, role.to_owned())];
         if at < SERVER_COUNT {
-            let (raft, expect) = (identity.raft.to_string(), SERVER_COUNT.to_string());
+            let raft = identity.raft.to_string();
+            let expect = SERVER_COUNT.to_string();
             tags.extend([(tag::PORT, "8300".to_owned()), (tag::RAFT, raft), (tag::EXPECT, expect)]);
             if identity.supported_level > feature::FIRST {
                 tags.push((tag::FEATURE_LEVEL, identity.supported_level.to_string()));

@@ -124,7 +124,8 @@ impl Failover {
 
     /// `before`: the choice until now. `had_one`: whether the view of the chosen datacenter, current or not, is of a healthy instance.
     fn check_choice(&self, now: Duration, before: usize, had_one: bool) {
-        let (own, chosen) = (self.own, self.chosen);
+        let own = self.own;
+        let chosen = self.chosen;
         let healthy_for = |datacenter: usize| self.healthy_since.get(&datacenter).map(|since| now - *since);
         let mut preferred = self
             .usable()

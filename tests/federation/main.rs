@@ -87,12 +87,16 @@ impl Settings {
 
     /// Runs seeds on all cores until one fails. Returns the simulated time, and the failing seeds with their errors.
     fn run_all(self, seeds: Range<u64>) -> (Duration, BTreeMap<u64, String>) {
-        let (began, count) = (Instant::now(), seeds.end - seeds.start);
-        let (next, failed) = (AtomicU64::new(seeds.start), AtomicBool::new(false));
+        let began = Instant::now();
+        let count = seeds.end - seeds.start;
+        let next = AtomicU64::new(seeds.start);
+        let failed = AtomicBool::new(false);
         let (sender, results) = mpsc::channel();
         thread::scope(|scope| {
             for _ in 0..thread::available_parallelism().map_or(1, NonZero::get) {
-                let (sender, next, failed) = (sender.clone(), &next, &failed);
+                let sender = sender.clone();
+                let next = &next;
+                let failed = &failed;
                 scope.spawn(move || {
                     while !failed.load(Ordering::Relaxed) {
                         let seed = next.fetch_add(1, Ordering::Relaxed);
@@ -108,7 +112,9 @@ impl Settings {
                 });
             }
             drop(sender);
-            let (mut ran, mut done, mut failures) = (Duration::ZERO, 0, BTreeMap::new());
+            let mut ran = Duration::ZERO;
+            let mut done = 0;
+            let mut failures = BTreeMap::new();
             let mut progress_at = began + PROGRESS_INTERVAL;
             loop {
                 match results.recv_timeout(progress_at.saturating_duration_since(Instant::now())) {

@@ -33,8 +33,9 @@ fn run(seed: u64, flaw: Option<Flaw>) -> (u64, u64) {
     // Messages that take as long as an election.
     let mut late: VecDeque<(u64, Sent)> = VecDeque::new();
     let mut syncs: Vec<(usize, u64)> = Vec::new();
-    let (mut log, mut leaders) = (BTreeMap::new(), BTreeMap::new());
-    let mut asked = BTreeMap::new();
+    let mut log = BTreeMap::new();
+    let mut leaders = BTreeMap::new();
+    let mut pending_reads = BTreeMap::new();
     for step in 0..6000_u64 {
         // The server that bootstrapped the cluster may have died before any other heard of it.
         if servers.iter().all(|server| server.members().voters.is_empty()) {
@@ -56,7 +57,7 @@ fn run(seed: u64, flaw: Option<Flaw>) -> (u64, u64) {
             10..14 => {
                 let acknowledged = log.keys().next_back().copied().unwrap_or(0_u64);
                 if servers[at].read(now, step) {
-                    asked.insert((at, step), acknowledged);
+                    pending_reads.insert((at, step), acknowledged);
                 }
             }
             14 if servers[at].kept() > 20 => {
@@ -123,7 +124,7 @@ fn run(seed: u64, flaw: Option<Flaw>) -> (u64, u64) {
                     Effect::Restore(snapshot) => stores[id] = decode(&snapshot.state),
                     Effect::Readable(number) => {
                         let has = stores[id].last().map_or(0, |last| last.0);
-                        assert!(has >= asked[&(id, number)], "seed {seed}: a read at {id} sees {has}");
+                        assert!(has >= pending_reads[&(id, number)], "seed {seed}: a read at {id} sees {has}");
                         reads += 1;
                     }
                     Effect::Heard { .. } => {}

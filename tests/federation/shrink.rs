@@ -5,7 +5,8 @@
 pub(crate) fn shortest<T: Clone>(mut list: Vec<T>, mut fails: impl FnMut(&[T]) -> bool) -> Vec<T> {
     let mut size = list.len().div_ceil(2);
     while size > 0 {
-        let (mut at, before) = (0, list.len());
+        let mut at = 0;
+        let before = list.len();
         while at < list.len() {
             let end = list.len().min(at + size);
             let fewer = [&list[..at], &list[end..]].concat();

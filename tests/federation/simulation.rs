@@ -73,7 +73,9 @@ impl Federation {
     pub(crate) fn new(seed: u64, flaw: Option<Flaw>, trace: &Trace) -> Self {
         // Topologies: with even seeds only the first datacenter accepts dials, so that the others reach each other through it. With some
         // each datacenter has two gateways, of which the others know the first one's address; they may share one address.
-        let (is_hub, has_two, shares) = (seed.is_multiple_of(2), seed / 4 % 2 == 1, seed / 8 % 2 == 1);
+        let is_hub = seed.is_multiple_of(2);
+        let has_two = seed / 4 % 2 == 1;
+        let shares = seed / 8 % 2 == 1;
         let datacenters = datacenter_count(seed);
         let addresses = |gateway: usize| match gateway % datacenters {
             datacenter if datacenter > 0 && is_hub => Vec::new(),
@@ -81,7 +83,8 @@ impl Federation {
             _ => vec![gateway.to_string()],
         };
         let plan = |gateway: usize| {
-            let (i, at) = (gateway % datacenters, GATEWAYS[gateway / datacenters]);
+            let i = gateway % datacenters;
+            let at = GATEWAYS[gateway / datacenters];
             Plan {
                 datacenter: format!("dc{i}"),
                 gateway: format!("dc{i}-{at}"),
@@ -129,7 +132,8 @@ impl Federation {
             return;
         }
         for (gateway, at) in self.gateways(i) {
-            let (is_up, machine) = (self.datacenters[i].is_up(at), self.datacenters[i].machine(at));
+            let is_up = self.datacenters[i].is_up(at);
+            let machine = self.datacenters[i].machine(at);
             if is_up != self.wan.gateways[gateway].alive {
                 if is_up {
                     if machine != self.wan.gateways[gateway].plan.gateway {
@@ -343,7 +347,8 @@ impl Federation {
             let name = &short.plan.datacenter;
             Some(format!("the gateway of {name} tells of {} servers", short.directory.own().servers.len()))
         };
-        let (now, removed) = (self.wan.start + self.now, &self.wan.removed);
+        let now = self.wan.start + self.now;
+        let removed = &self.wan.removed;
         let members =
             self.subscribers.iter().filter(|subscriber| subscriber.between().iter().all(|i| !removed.contains(i)));
         let open = open.or_else(|| {

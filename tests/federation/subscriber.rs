@@ -115,7 +115,8 @@ impl Subscriber {
     pub(crate) fn new(own: usize, of: usize) -> Self {
         let view = Machine::new();
         let seen = view.state();
-        let (last_received, retry_at) = (Duration::ZERO, Duration::ZERO);
+        let last_received = Duration::ZERO;
+        let retry_at = Duration::ZERO;
         Self { own, of, incarnation: 0, view, seen, stream: None, last_received, retry_at, attempt: 0 }
     }
 
@@ -127,7 +128,8 @@ impl Subscriber {
         wan: &mut World,
         random: f64,
     ) {
-        let (own, of) = (&datacenters[self.own], &datacenters[self.of]);
+        let own = &datacenters[self.own];
+        let of = &datacenters[self.of];
         if !own.runs(AGENT) {
             return;
         }
@@ -221,7 +223,9 @@ impl Subscriber {
         let Some(value) = &self.seen.value else { return };
         let age = self.seen.age(instant).unwrap_or_default();
         let newest = of.registered_before(now.saturating_sub(age).saturating_sub(MAX_UNSEEN_CHANGE_AGE));
-        let (reader, name, index) = (self.own, of.name(), self.seen.index);
+        let reader = self.own;
+        let name = of.name();
+        let index = self.seen.index;
         assert!(
             index >= newest,
             "an agent of dc{reader} says that its view of {name} is {age:?} old: it has index {index}, and {newest} was acknowledged before that"
@@ -242,8 +246,11 @@ impl Subscriber {
 
     /// Why the view is not current yet.
     pub(crate) fn unrecovered(&self, now: Instant, datacenters: &[Datacenter]) -> Option<String> {
-        let (newest, age) = (datacenters[self.of].registered_before(Duration::MAX), self.seen.age(now));
-        let (own, of, index) = (self.own, self.of, self.seen.index);
+        let newest = datacenters[self.of].registered_before(Duration::MAX);
+        let age = self.seen.age(now);
+        let own = self.own;
+        let of = self.of;
+        let index = self.seen.index;
         // A service that was never registered has no view.
         (newest > 0 && (age.is_some() || index < newest))
             .then(|| format!("an agent of dc{own} has index {index} of dc{of}, which is at {newest}; age {age:?}"))

@@ -23,7 +23,8 @@ fn accessor(number: u64) -> String {
 /// Creates a token; `now_ms`: by the leader's clock. Every second one expires.
 pub(crate) fn make(number: u64, now_ms: u64) -> Command {
     let expiration_time_ms = if number.is_multiple_of(2) { now_ms + TOKEN_LIFETIME_MS } else { 0 };
-    let (accessor_id, secret_id) = (accessor(number), secret(number));
+    let accessor_id = accessor(number);
+    let secret_id = secret(number);
     let token = Token { accessor_id, secret_id, expiration_time_ms, ..Token::default() };
     Command::Acl(Change { set: vec![Item { item: Some(Of::Token(token)) }], ..Change::default() })
 }

@@ -45,8 +45,9 @@ struct End {
 impl End {
     fn new(datacenter: usize, datacenters: &[Datacenter], rng: &mut StdRng) -> Self {
         let max_length = if rng.random_bool(0.02) { MAX_BULK_TRANSFER_BYTES } else { MAX_TRANSFER_BYTES };
-        let (incarnation, flow, length) =
-            (datacenters[datacenter].incarnation(AGENT), Flow::new(FIRST_WINDOW), rng.random_range(0..max_length));
+        let incarnation = datacenters[datacenter].incarnation(AGENT);
+        let flow = Flow::new(FIRST_WINDOW);
+        let length = rng.random_range(0..max_length);
         Self {
             datacenter,
             incarnation,
@@ -63,7 +64,8 @@ impl End {
     fn receive(&mut self, before: Duration, rng: &mut StdRng) {
         while let Some((_, waiting)) = self.in_flight.front_mut().filter(|(sent, _)| *sent <= before) {
             let size = if rng.random_bool(0.2) { rng.random_range(0..=waiting.len()) } else { waiting.len() };
-            let (mut bytes, is_all) = (waiting.split_to(size), waiting.is_empty());
+            let mut bytes = waiting.split_to(size);
+            let is_all = waiting.is_empty();
             while let Some(frame) = self.decoder.next(&mut bytes).expect("an end reads what the other one sends") {
                 self.flow
                     .receive(frame)
@@ -89,7 +91,8 @@ impl End {
         }
         let before = self.read;
         for byte in self.flow.inbox().flatten() {
-            let (datacenter, offset) = (self.datacenter, self.read);
+            let datacenter = self.datacenter;
+            let offset = self.read;
             assert_eq!(
                 *byte,
                 pattern(offset),
@@ -157,7 +160,8 @@ impl Tunnel {
             }
         }
         if ends.iter().all(|end| end.flow.is_over()) {
-            let (read, written) = ([ends[0].read, ends[1].read], [ends[1].length, ends[0].length]);
+            let read = [ends[0].read, ends[1].read];
+            let written = [ends[1].length, ends[0].length];
             assert_eq!(read, written, "a connection between {:?} ends without all that was written", self.between);
             (self.ends, self.route, self.carried) = (None, None, now);
         }

@@ -8,7 +8,7 @@ use causeway_testkit::lab::{Lab, Space};
 use hickory_proto::rr::RecordType;
 use serde_json::json;
 
-const ONE_WAY: Duration = Duration::from_millis(40);
+const ONE_WAY_DELAY: Duration = Duration::from_millis(40);
 
 struct World {
     // First, so that the processes end before their namespaces are deleted.
@@ -46,7 +46,7 @@ impl World {
 }
 
 pub(crate) fn run(consul: &str) {
-    let lab = Lab::new(2, ONE_WAY);
+    let lab = Lab::new(2, ONE_WAY_DELAY);
     let mut federation = Federation::prepare("consul-behind-nats", 3, 1);
     federation.nodes.retain(|node| !matches!(node.name.as_str(), "dc2-agent" | "dc3-agent"));
     let api = federation.node("dc3-server-1").http;

@@ -10,21 +10,22 @@ use hickory_proto::rr::{Name, RecordType};
 use serde_json::json;
 
 /// Queries from the container over a connected socket, which receives packets of that address only.
-fn ask(asked: &str, port: u16, name: &str, patience: Duration) -> Result<usize, String> {
-    let any = if asked.contains(':') { "[::]:0" } else { "0.0.0.0:0" };
+fn query(requests: &str, port: u16, name: &str, timeout: Duration) -> Result<usize, String> {
+    let any = if requests.contains(':') { "[::]:0" } else { "0.0.0.0:0" };
     let socket = UdpSocket::bind(any).map_err(|e| e.to_string())?;
-    socket.set_read_timeout(Some(patience)).unwrap();
-    socket.connect((asked, port)).map_err(|e| e.to_string())?;
+    socket.set_read_timeout(Some(timeout)).unwrap();
+    socket.connect((requests, port)).map_err(|e| e.to_string())?;
     let mut message = Message::new(7, MessageType::Query, OpCode::Query);
     message.add_query(Query::query(Name::from_ascii(name).unwrap(), RecordType::A));
     socket.send(&message.to_vec().unwrap()).map_err(|e| e.to_string())?;
     let mut buffer = [0; 512];
-    let len = socket.recv(&mut buffer).map_err(|e| format!("{asked}: {e}"))?;
+    let len = socket.recv(&mut buffer).map_err(|e| format!("{requests}: {e}"))?;
     Ok(Message::from_vec(&buffer[..len]).unwrap().answers.len())
 }
 
 pub(crate) fn run() {
-    let (host, container) = (Space::new("host"), Space::new("container"));
+    let host = Space::new("host");
+    let container = Space::new("container");
     for space in [&host, &container] {
         space.within(|| std::fs::write("/proc/sys/net/ipv6/conf/all/disable_ipv6", "0")).unwrap();
     }
@@ -56,16 +57,16 @@ pub(crate) fn run() {
     let addresses = ["172.17.0.1", "172.17.0.3", "10.77.0.1", "10.78.0.1", "fd17::1", "fd17::3", "fd78::1"];
     // A query that comes before the port is open may get no reply at all: the kernel limits its ICMP errors.
     wait("an answer at the first address", SOON, || {
-        match container.within(|| ask(addresses[0], node.dns, "one.node.consul.", Duration::from_secs(1)))? {
+        match container.within(|| query(addresses[0], node.dns, "one.node.consul.", Duration::from_secs(1)))? {
             1 => Ok(()),
             n => Err(format!("{n} answers")),
         }
     });
-    for (n, asked) in addresses.iter().enumerate() {
+    for (n, requests) in addresses.iter().enumerate() {
         // A name in the agent's memory, and one that it has to look up first.
         for (name, answers) in [("one.node.consul.".to_owned(), 1), (format!("none-{n}.node.consul."), 0)] {
-            let found = container.within(|| ask(asked, node.dns, &name, Duration::from_secs(60)));
-            assert_eq!(found, Ok(answers), "{name} at {asked}");
+            let found = container.within(|| query(requests, node.dns, &name, Duration::from_secs(60)));
+            assert_eq!(found, Ok(answers), "{name} at {requests}");
         }
     }
 }

@@ -17,7 +17,7 @@ use causeway_testkit::lab::{Lab, Space, enter};
 use hickory_proto::rr::RecordType;
 use serde_json::{Value, json};
 
-const ONE_WAY: Duration = Duration::from_millis(40);
+const ONE_WAY_DELAY: Duration = Duration::from_millis(40);
 /// Keys to read: a value that fits one packet, and one that needs many.
 const SMALL: &str = "small";
 const BIG: &str = "big";
@@ -48,10 +48,10 @@ fn pass(time: Duration) {
 }
 
 /// The path to another datacenter in a response of `/v1/federation/sites`, if the gateway has a link of its own.
-fn path_in(sites: &Answer, other: &str) -> Result<String, String> {
-    let sites = sites.json()?;
-    let site = sites.as_array().and_then(|s| s.iter().find(|s| s["Datacenter"] == other));
-    Ok(site.filter(|s| !is_borrowed(s)).and_then(|s| s["Path"].as_str()).unwrap_or_default().to_owned())
+fn path_in(datacenters: &Answer, other: &str) -> Result<String, String> {
+    let datacenters = datacenters.json()?;
+    let datacenter = datacenters.as_array().and_then(|s| s.iter().find(|s| s["Datacenter"] == other));
+    Ok(datacenter.filter(|s| !is_borrowed(s)).and_then(|s| s["Path"].as_str()).unwrap_or_default().to_owned())
 }
 
 /// The hub dc1 and the spokes dc2 and dc3. Each spoke runs a server and a gateway with the configuration that `federation join` wrote.
@@ -66,7 +66,7 @@ struct World {
 impl World {
     fn new() -> Self {
         let begun = Instant::now();
-        let lab = Lab::new(2, ONE_WAY);
+        let lab = Lab::new(2, ONE_WAY_DELAY);
         println!("the namespaces took {:?}", begun.elapsed());
         let federation = Federation::prepare("namespaces", 3, 1);
         let certs = federation.dir.0.join("certs");
@@ -140,12 +140,13 @@ impl World {
     /// Measures in the background when the path from dc2 to dc1 is QUIC again.
     fn back_on_quic(&self) -> JoinHandle<Result<Duration, String>> {
         let begun = Instant::now();
-        let (space, port) = (self.space("dc2").name.clone(), self.federation.node("dc2-gateway").http);
+        let space = self.space("dc2").name.clone();
+        let port = self.federation.node("dc2-gateway").http;
         std::thread::spawn(move || {
             enter(&space);
             loop {
-                let sites = http::request(port, "GET", "/v1/federation/sites", b"");
-                match path_in(&sites, "dc1") {
+                let datacenters = http::request(port, "GET", "/v1/federation/sites", b"");
+                match path_in(&datacenters, "dc1") {
                     Ok(path) if path == "quic" => return Ok(begun.elapsed()),
                     other if begun.elapsed() > SOON => return Err(format!("still {other:?}")),
                     _ => pause(),
@@ -155,22 +156,23 @@ impl World {
     }
 
     /// The node that receives the requests in each datacenter.
-    fn asked(dc: &str) -> String {
+    fn queried_node(dc: &str) -> String {
         if dc == "dc1" { "dc1-agent".to_owned() } else { format!("{dc}-server-1") }
     }
 
     fn read(&self, from: &str, to: &str, key: &str) -> Result<(), String> {
-        right(key, &self.get(&Self::asked(from), &format!("/v1/kv/{key}?raw&dc={to}")))
+        right(key, &self.get(&Self::queried_node(from), &format!("/v1/kv/{key}?raw&dc={to}")))
     }
 
     /// Waits until both datacenters read from each other over HTTP and DNS.
     fn await_both_ways(&self, one: &str, other: &str) {
         for (from, to) in [(one, other), (other, one)] {
             wait(&format!("{from} to read at {to}"), SOON, || self.read(from, to, SMALL));
-            let asked = Self::asked(from);
-            let (at, name) = (self.federation.node(&asked), format!("{to}-server-1.node.{to}.consul."));
+            let queried_node = Self::queried_node(from);
+            let at = self.federation.node(&queried_node);
+            let name = format!("{to}-server-1.node.{to}.consul.");
             wait(&format!("{from} to resolve names of {to}"), SOON, || {
-                match self.space(&asked).within(|| at.dig(&name, RecordType::A))?.answers.len() {
+                match self.space(&queried_node).within(|| at.dig(&name, RecordType::A))?.answers.len() {
                     1 => Ok(()),
                     n => Err(format!("{n} answers")),
                 }
@@ -231,9 +233,11 @@ impl World {
         let every = Duration::from_millis(40);
         let threads = [(one, other, Duration::ZERO), (other, one, every), (one, one, every)];
         let threads = threads.map(|(from, to, first)| {
-            let from = Self::asked(from);
-            let (space, port) = (self.space(&from).name.clone(), self.federation.node(&from).http);
-            let (path, stop) = (format!("/v1/kv/{SMALL}?raw&dc={to}"), Arc::clone(&stop));
+            let from = Self::queried_node(from);
+            let space = self.space(&from).name.clone();
+            let port = self.federation.node(&from).http;
+            let path = format!("/v1/kv/{SMALL}?raw&dc={to}");
+            let stop = Arc::clone(&stop);
             std::thread::spawn(move || reads(&space, port, &path, first, every * 2, &stop))
         });
         Load { stop, threads }
@@ -301,11 +305,13 @@ impl Load {
         took.sort();
         control.0.sort();
         let n = took.len();
-        let (p50, p99, worst) = (took[n / 2], took[n * 99 / 100], took[n - 1]);
+        let p50 = took[n / 2];
+        let p99 = took[n * 99 / 100];
+        let worst = took[n - 1];
         println!("{what}: {n} reads, {} failed (target: 0), p50 {p50:?}, p99 {p99:?}", failed.len());
         // No link is involved in the control. Where three quarters of it took this long, the machine is overloaded, and gateways rightly
         // time out links.
-        let busy = control.0[control.0.len() / 4] > 4 * ONE_WAY;
+        let busy = control.0[control.0.len() / 4] > 4 * ONE_WAY_DELAY;
         assert!(failed.is_empty() || busy, "{what}: {failed:#?}");
         worst
     }
@@ -350,8 +356,10 @@ fn survives_the_end_of_udp(world: &mut World) {
     for (dc, other) in [("dc1", "dc2"), ("dc2", "dc1")] {
         wait(&format!("a TCP link of {dc} that stands by"), SOON, || {
             let shown = world.get(&format!("{dc}-gateway"), "/v1/internal/federation").json()?;
-            let mut sites = shown["Sites"].as_array().into_iter().flatten();
-            let links = sites.find(|site| site["Datacenter"] == other).and_then(|site| site["Links"].as_array());
+            let mut datacenters = shown["Sites"].as_array().into_iter().flatten();
+            let links = datacenters
+                .find(|datacenter| datacenter["Datacenter"] == other)
+                .and_then(|datacenter| datacenter["Links"].as_array());
             let up = |link: &Value| link["Transport"] == "tcp" && link["State"] == "up";
             if links.is_some_and(|links| links.iter().any(up)) { Ok(()) } else { Err(shown.to_string()) }
         });
@@ -372,7 +380,7 @@ fn joins_without_udp(world: &mut World) {
     world.lab.spokes[1].block_udp(true);
     let (_, linking) = world.join("dc3", true);
     world.await_path("dc3", "dc1", "tcp");
-    let goal = Duration::from_secs(1) + 6 * ONE_WAY;
+    let goal = Duration::from_secs(1) + 6 * ONE_WAY_DELAY;
     show("without UDP, both ways by API and DNS, from the gateway's start on", linking, goal);
 }
 
@@ -392,11 +400,13 @@ fn asks_through_the_hub(world: &mut World) {
         took.sort();
         took[5]
     };
-    let (first, second, whole) = (median("dc2", "dc1"), median("dc3", "dc1"), median("dc2", "dc3"));
+    let first = median("dc2", "dc1");
+    let second = median("dc3", "dc1");
+    let whole = median("dc2", "dc3");
     println!("dc2 to dc3 in {whole:?}; {first:?} + {second:?} to the hub");
     world.await_path("dc2", "dc3", "relay via dc1");
     // The requests themselves take time as well, as those to the hub show.
-    let more = whole.saturating_sub(first + 2 * ONE_WAY);
+    let more = whole.saturating_sub(first + 2 * ONE_WAY_DELAY);
     show("what the way through the hub adds to two round trips", more, Duration::from_millis(5));
 }
 
@@ -523,8 +533,8 @@ fn survives_killed_gateways(world: &mut World) {
         world.federation.node_mut(killed).kill();
         pass(Duration::from_millis(2500));
         let worst = load.unharmed(&format!("{killed} killed with kill -9"));
-        let more = worst.saturating_sub(2 * ONE_WAY);
-        show("the worst read beyond its round trip", more, 4 * ONE_WAY);
+        let more = worst.saturating_sub(2 * ONE_WAY_DELAY);
+        show("the worst read beyond its round trip", more, 4 * ONE_WAY_DELAY);
         world.start(killed);
         world.await_path("dc2", "dc1", "quic");
     }

@@ -11,12 +11,12 @@ use causeway_testkit::lab::{Lab, Space};
 use hickory_proto::rr::{RData, RecordType};
 use serde_json::json;
 
-const ONE_WAY: Duration = Duration::from_millis(40);
-const OUTAGE: Duration = Duration::from_secs(40);
+const ONE_WAY_DELAY: Duration = Duration::from_millis(40);
+const OUTAGE_DURATION: Duration = Duration::from_secs(40);
 /// Bytes of a request, and of its response.
-const SIZE: usize = 5000;
+const MESSAGE_BYTES: usize = 5000;
 /// Requests that must be answered after a fault before the next one.
-const ENOUGH: u64 = 20;
+const REQUESTS_BETWEEN_FAULTS: u64 = 20;
 
 /// Echoes each request with every byte raised by the number of earlier requests on this connection. Bytes of another connection, lost ones
 /// and repeated ones change the response.
@@ -24,7 +24,7 @@ fn database(listener: &TcpListener) {
     for stream in listener.incoming() {
         let mut stream = stream.unwrap();
         std::thread::spawn(move || {
-            let mut bytes = [0; SIZE];
+            let mut bytes = [0; MESSAGE_BYTES];
             for n in (0..100).cycle() {
                 if stream.read_exact(&mut bytes).is_err() {
                     return;
@@ -41,43 +41,45 @@ fn database(listener: &TcpListener) {
 /// A client and its connection.
 struct Program {
     stream: TcpStream,
-    asked: u64,
+    requests: u64,
 }
 
 impl Program {
     fn connect(space: &Space, at: SocketAddr) -> Self {
         let stream = space.within(|| TcpStream::connect(at)).unwrap();
         stream.set_read_timeout(Some(SOON)).unwrap();
-        Self { stream, asked: 0 }
+        Self { stream, requests: 0 }
     }
 
-    fn ask(&mut self) {
-        let question: Vec<u8> = (0..SIZE).map(|n| (n % 151) as u8).collect();
+    fn request(&mut self) {
+        let question: Vec<u8> = (0..MESSAGE_BYTES).map(|n| (n % 151) as u8).collect();
         self.stream.write_all(&question).unwrap();
-        let mut answer = vec![0; SIZE];
+        let mut answer = vec![0; MESSAGE_BYTES];
         self.stream.read_exact(&mut answer).unwrap();
-        let raised = (self.asked % 100) as u8;
-        assert!(question.iter().zip(&answer).all(|(q, a)| q + raised == *a), "question {}", self.asked);
-        self.asked += 1;
+        let raised = (self.requests % 100) as u8;
+        assert!(question.iter().zip(&answer).all(|(q, a)| q + raised == *a), "question {}", self.requests);
+        self.requests += 1;
     }
 }
 
 pub(crate) fn run() {
-    let lab = Lab::new(1, ONE_WAY);
+    let lab = Lab::new(1, ONE_WAY_DELAY);
     let mut federation = Federation::prepare("outage", 2, 1);
     federation.one_process_each(|node| match node.dc.as_str() {
         "dc1" => json!({"listen": Lab::HUB}),
         _ => json!({"listen": "none", "peers": [Lab::HUB]}),
     });
     federation.configure(|_| json!({"exports": [{"to": "*", "services": ["db"], "operations": ["connect"]}]}));
-    let (hub, spoke) = (&lab.hub, &lab.spokes[0]);
+    let hub = &lab.hub;
+    let spoke = &lab.spokes[0];
     for (name, space) in [("dc1-server-1", hub), ("dc2-server-1", &spoke.site)] {
         let node = federation.node_mut(name);
         space.within(|| node.start());
     }
     let listener = hub.within(|| TcpListener::bind("127.0.0.1:5432")).unwrap();
     std::thread::spawn(move || database(&listener));
-    let (far, near) = (federation.node("dc1-server-1"), federation.node("dc2-server-1"));
+    let far = federation.node("dc1-server-1");
+    let near = federation.node("dc2-server-1");
     let service = json!({"Name": "db", "Address": "127.0.0.1", "Port": 5432}).to_string();
     wait("the database to be registered", SOON, || {
         hub.within(|| far.put("/v1/agent/service/register", &service)).ok().map(drop)
@@ -90,13 +92,16 @@ pub(crate) fn run() {
     });
 
     let mut idle = Program::connect(&spoke.site, at);
-    idle.ask();
-    let (stop, answered) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
+    idle.request();
+    let stop = Arc::new(AtomicBool::new(false));
+    let answered = Arc::new(AtomicU64::new(0));
     let busy = {
-        let (mut program, stop, answered) = (Program::connect(&spoke.site, at), stop.clone(), answered.clone());
+        let mut program = Program::connect(&spoke.site, at);
+        let stop = stop.clone();
+        let answered = answered.clone();
         std::thread::spawn(move || {
             while !stop.load(Ordering::SeqCst) {
-                program.ask();
+                program.request();
                 answered.fetch_add(1, Ordering::SeqCst);
             }
         })
@@ -104,8 +109,8 @@ pub(crate) fn run() {
     let goes_on = |what: &str| {
         let before = answered.load(Ordering::SeqCst);
         wait(&format!("answers {what}"), SOON, || match answered.load(Ordering::SeqCst) - before {
-            n if n >= ENOUGH || busy.is_finished() => Ok(()),
-            n => Err(format!("{n} of {ENOUGH}")),
+            n if n >= REQUESTS_BETWEEN_FAULTS || busy.is_finished() => Ok(()),
+            n => Err(format!("{n} of {REQUESTS_BETWEEN_FAULTS}")),
         });
         assert!(!busy.is_finished(), "the connection ended {what}");
     };
@@ -119,15 +124,15 @@ pub(crate) fn run() {
     spoke.block_udp(false);
     spoke.blackout(true);
     let cut = Instant::now();
-    while cut.elapsed() < OUTAGE {
+    while cut.elapsed() < OUTAGE_DURATION {
         assert!(!busy.is_finished(), "the connection ended {:?} after the cut", cut.elapsed());
         pause();
     }
     spoke.blackout(false);
     let back = Instant::now();
     goes_on("after the outage");
-    println!("{ENOUGH} answers {:?} after an outage of {OUTAGE:?}", back.elapsed());
-    idle.ask();
+    println!("{REQUESTS_BETWEEN_FAULTS} answers {:?} after an outage of {OUTAGE_DURATION:?}", back.elapsed());
+    idle.request();
     stop.store(true, Ordering::SeqCst);
     busy.join().unwrap();
 }

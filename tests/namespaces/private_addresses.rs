@@ -22,10 +22,12 @@ pub(crate) fn run() {
     }
     let gateway = federation.node("dc2-gateway");
     wait("dc2 to know where dc1 says it is", SOON, || {
-        let sites = pair.sites[1].within(|| gateway.get("/v1/federation/sites")).json()?;
-        let dc1 = sites.as_array().into_iter().flatten().find(|site| site["Datacenter"] == "dc1");
-        let told = |site: &&Value| site["State"] == "linked" && site["Gateways"].to_string().contains("10.1.0.2");
-        dc1.filter(told).map(|_| ()).ok_or_else(|| sites.to_string())
+        let datacenters = pair.sites[1].within(|| gateway.get("/v1/federation/sites")).json()?;
+        let dc1 = datacenters.as_array().into_iter().flatten().find(|datacenter| datacenter["Datacenter"] == "dc1");
+        let is_reported = |datacenter: &&Value| {
+            datacenter["State"] == "linked" && datacenter["Gateways"].to_string().contains("10.1.0.2")
+        };
+        dc1.filter(is_reported).map(|_| ()).ok_or_else(|| datacenters.to_string())
     });
     let mut doctor = Command::new(causeway());
     doctor.args(["federation", "doctor", "dc1"]).arg(format!("-http-addr=127.0.0.1:{}", gateway.http));
@@ -43,11 +45,11 @@ pub(crate) fn run() {
 /// private addresses lead nowhere and nobody needs them, so `federation doctor` finds no fault.
 pub(crate) fn run_unneeded() {
     let inet = Space::router("inet");
-    let sites = [1, 2, 3].map(|n| {
-        let site = Space::new(&format!("unneeded{n}"));
-        cable(&site, "wan", &format!("203.0.{n}.2/24"), &inet, &format!("site{n}"), &format!("203.0.{n}.1/24"));
-        site.ip(&format!("route add default via 203.0.{n}.1"));
-        site
+    let datacenters = [1, 2, 3].map(|n| {
+        let datacenter = Space::new(&format!("unneeded{n}"));
+        cable(&datacenter, "wan", &format!("203.0.{n}.2/24"), &inet, &format!("site{n}"), &format!("203.0.{n}.1/24"));
+        datacenter.ip(&format!("route add default via 203.0.{n}.1"));
+        datacenter
     });
     let public = "203.0.1.2:443";
     let mut federation = Federation::prepare("unneeded", 3, 1);
@@ -56,17 +58,18 @@ pub(crate) fn run_unneeded() {
         "dc2" => json!({"listen": "0.0.0.0:443", "advertise": ["10.2.0.1:443"], "peers": [public]}),
         _ => json!({"listen": "0.0.0.0:443", "advertise": ["10.3.0.1:443"], "peers": [public]}),
     });
-    for (site, node) in sites.iter().zip(&mut federation.nodes) {
-        site.within(|| node.start());
+    for (datacenter, node) in datacenters.iter().zip(&mut federation.nodes) {
+        datacenter.within(|| node.start());
     }
     // dc2 reaches dc3 through dc1.
-    for (site, node) in sites.iter().zip(&federation.nodes).take(2) {
+    for (datacenter, node) in datacenters.iter().zip(&federation.nodes).take(2) {
         wait(&format!("the doctor to find no fault in {}", node.dc), SOON, || {
             let mut doctor = Command::new(causeway());
             doctor.args(["federation", "doctor"]).arg(format!("-http-addr=127.0.0.1:{}", node.http));
-            let out = site.within(|| doctor.output()).unwrap();
+            let out = datacenter.within(|| doctor.output()).unwrap();
             let text = String::from_utf8_lossy(&out.stdout).into_owned();
-            let (linked, skipped) = (text.matches("PASS  link ").count(), text.matches("not needed while ").count());
+            let linked = text.matches("PASS  link ").count();
+            let skipped = text.matches("not needed while ").count();
             if out.status.success() && linked == 2 && skipped >= 2 { Ok(()) } else { Err(text) }
         });
     }

@@ -8,7 +8,7 @@ use causeway_testkit::lab::{Space, cable};
 use serde_json::{Value, json};
 
 /// How long UDP between the segments is blocked. Members exchange their full state over TCP about twice a minute.
-const BLOCKED: Duration = Duration::from_secs(30);
+const UDP_BLOCK_DURATION: Duration = Duration::from_secs(30);
 const AGENTS: usize = 6;
 const ROUTER: &str = "
 table ip fw {
@@ -20,17 +20,18 @@ table ip fw {
 }
 ";
 
-struct Site {
+struct Datacenter {
     // First, so that the processes end before their namespaces are deleted.
     federation: Federation,
-    halls: [Space; 2],
+    segments: [Space; 2],
     router: Space,
 }
 
-impl Site {
+impl Datacenter {
     fn new() -> Self {
-        let (halls, router) = ([1, 2].map(|n| Space::new(&format!("hall{n}"))), Space::router("halls"));
-        for (n, hall) in halls.iter().enumerate() {
+        let segments = [1, 2].map(|n| Space::new(&format!("hall{n}")));
+        let router = Space::router("halls");
+        for (n, hall) in segments.iter().enumerate() {
             let net = format!("10.9.{}", n + 1);
             cable(hall, "lan", &format!("{net}.2/24"), &router, &format!("hall{n}"), &format!("{net}.1/24"));
             hall.ip(&format!("route add default via {net}.1"));
@@ -46,26 +47,26 @@ impl Site {
             federation.nodes.push(node);
         }
         let server = federation.node("dc1-server-1").serf;
-        let mut site = Self { federation, halls, router };
-        let places: Vec<usize> = (0..site.federation.nodes.len()).map(|n| n % 2).collect();
-        let place = |node: &Node| places[site.federation.nodes.iter().position(|n| n.name == node.name).unwrap()];
-        site.federation.configure(|node| {
+        let mut datacenter = Self { federation, segments, router };
+        let places: Vec<usize> = (0..datacenter.federation.nodes.len()).map(|n| n % 2).collect();
+        let place = |node: &Node| places[datacenter.federation.nodes.iter().position(|n| n.name == node.name).unwrap()];
+        datacenter.federation.configure(|node| {
             let own = format!("10.9.{}.2", place(node) + 1);
             json!({"bind_addr": own, "retry_join": [format!("10.9.1.2:{server}")]})
         });
-        for n in 0..site.federation.nodes.len() {
-            site.start(n);
+        for n in 0..datacenter.federation.nodes.len() {
+            datacenter.start(n);
         }
-        site
+        datacenter
     }
 
     fn start(&mut self, n: usize) {
         let node = &mut self.federation.nodes[n];
-        self.halls[n % 2].within(|| node.start());
+        self.segments[n % 2].within(|| node.start());
     }
 
     fn get(&self, n: usize, path: &str) -> Result<Value, String> {
-        self.halls[n % 2].within(|| self.federation.nodes[n].get(path).json())
+        self.segments[n % 2].within(|| self.federation.nodes[n].get(path).json())
     }
 
     /// Names and statuses of members, as this node reports them.
@@ -92,50 +93,50 @@ impl Site {
     }
 
     /// Fires `count` events of this name and waits until every node has received all of them.
-    fn tell(&self, name: &str, count: usize, within: Duration) {
+    fn fire_events(&self, name: &str, count: usize, within: Duration) {
         for n in 0..count {
             let node = &self.federation.nodes[n % 2];
-            let answer = self.halls[n % 2].within(|| node.put(&format!("/v1/event/fire/{name}"), &"x".repeat(350)));
+            let answer = self.segments[n % 2].within(|| node.put(&format!("/v1/event/fire/{name}"), &"x".repeat(350)));
             assert_eq!(answer.code, 200, "{}", answer.text());
         }
         for n in self.running() {
             wait(&format!("{name} at node {n}"), within, || {
-                let heard = self.get(n, &format!("/v1/event/list?name={name}"))?.as_array().map_or(0, Vec::len);
-                if heard == count { Ok(()) } else { Err(format!("{heard} of {count}")) }
+                let received = self.get(n, &format!("/v1/event/list?name={name}"))?.as_array().map_or(0, Vec::len);
+                if received == count { Ok(()) } else { Err(format!("{received} of {count}")) }
             });
         }
     }
 }
 
 pub(crate) fn run() {
-    let mut site = Site::new();
-    site.await_all_alive(SOON);
+    let mut datacenter = Datacenter::new();
+    datacenter.await_all_alive(SOON);
     // Enough updates to fill gossip packets.
-    site.tell("small", 60, SOON);
-    assert_eq!(site.router.counted("large"), 0, "datagrams that a path of 1280 bytes does not carry");
+    datacenter.fire_events("small", 60, SOON);
+    assert_eq!(datacenter.router.counted("large"), 0, "datagrams that a path of 1280 bytes does not carry");
 
-    site.router.nft("insert rule ip fw forward ip protocol udp drop");
+    datacenter.router.nft("insert rule ip fw forward ip protocol udp drop");
     let blocked = Instant::now();
-    while blocked.elapsed() < BLOCKED {
-        for n in site.running() {
-            let members = site.members(n).unwrap();
+    while blocked.elapsed() < UDP_BLOCK_DURATION {
+        for n in datacenter.running() {
+            let members = datacenter.members(n).unwrap();
             assert!(members.iter().all(|(_, status)| *status == 1), "after {:?}: {members:?}", blocked.elapsed());
         }
         beat(Instant::now() + Duration::from_millis(250));
     }
-    site.tell("by-tcp", 1, SOON);
+    datacenter.fire_events("by-tcp", 1, SOON);
     // A node's failure in one segment is detected in the other, and so is its return.
-    let last = site.federation.nodes.len() - 1;
-    let name = site.federation.nodes[last].name.clone();
-    site.federation.nodes[last].kill();
+    let last = datacenter.federation.nodes.len() - 1;
+    let name = datacenter.federation.nodes[last].name.clone();
+    datacenter.federation.nodes[last].kill();
     let killed = Instant::now();
-    for n in site.running() {
+    for n in datacenter.running() {
         wait(&format!("node {n} to know of the death"), SOON, || {
-            let members = site.members(n)?;
+            let members = datacenter.members(n)?;
             if members.contains(&(name.clone(), 4)) { Ok(()) } else { Err(format!("{members:?}")) }
         });
     }
     println!("no UDP between the halls: a death is known in both after {:?}", killed.elapsed());
-    site.start(last);
-    site.await_all_alive(SOON);
+    datacenter.start(last);
+    datacenter.await_all_alive(SOON);
 }

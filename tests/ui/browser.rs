@@ -38,16 +38,16 @@ impl Browser {
             "--disable-component-update",
             "--disable-features=MediaRouter,OptimizationHints,Translate,WebUIOmniboxPopup,WebUIOmniboxAimPopup",
         ];
-        let wanted = json!({"capabilities": {"alwaysMatch": {
+        let capabilities = json!({"capabilities": {"alwaysMatch": {
             "browserName": "chrome", "goog:chromeOptions": {"args": args}, "goog:loggingPrefs": {"browser": "ALL"},
             "timeouts": {"script": SOON.as_millis(), "pageLoad": SOON.as_millis()},
         }}});
-        let session = wait("a session of the browser", SOON, || browser.ask("POST", "/session", &wanted));
+        let session = wait("a session of the browser", SOON, || browser.request("POST", "/session", &capabilities));
         browser.session = format!("/session/{}", session["sessionId"].as_str().unwrap());
         browser
     }
 
-    fn ask(&self, method: &str, path: &str, body: &Value) -> Result<Value, String> {
+    fn request(&self, method: &str, path: &str, body: &Value) -> Result<Value, String> {
         let path = format!("{}{path}", self.session);
         let body = if method == "GET" { String::new() } else { body.to_string() };
         let answer = http::request(self.port, method, &path, body.as_bytes());
@@ -56,7 +56,7 @@ impl Browser {
     }
 
     fn call(&self, method: &str, path: &str, body: &Value) -> Value {
-        self.ask(method, path, body).unwrap_or_else(|e| panic!("{method} {path}: {e}"))
+        self.request(method, path, body).unwrap_or_else(|e| panic!("{method} {path}: {e}"))
     }
 
     pub fn go(&self, address: &str) {
@@ -171,7 +171,7 @@ impl Browser {
 
 impl Drop for Browser {
     fn drop(&mut self) {
-        let _ = self.ask("DELETE", "", &json!({}));
+        let _ = self.request("DELETE", "", &json!({}));
         let _ = self.driver.kill();
         let _ = self.driver.wait();
     }

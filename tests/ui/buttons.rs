@@ -149,7 +149,7 @@ fn keys_are_made_copied_and_deleted(browser: &Browser, agent: &Node) {
 }
 
 fn folders_are_moved_and_brought_back(browser: &Browser, agent: &Node, dir: &Path) {
-    let keys = |folder: &str| agent.get(&format!("/v1/kv/{folder}?keys")).json().unwrap_or_default();
+    let keys = |prefix: &str| agent.get(&format!("/v1/kv/{prefix}?keys")).json().unwrap_or_default();
     // More than a transaction takes.
     for n in 0..70 {
         assert_eq!(agent.put(&format!("/v1/kv/many/{n:02}?flags={n}"), &format!("value {n}")).code, 200);
@@ -165,7 +165,7 @@ fn folders_are_moved_and_brought_back(browser: &Browser, agent: &Node, dir: &Pat
     );
     browser.press("Rename");
     browser.read("64 of 70 keys were copied");
-    assert_eq!(["many/", "moved/"].map(|folder| keys(folder).as_array().map(Vec::len)), [Some(70), Some(64)]);
+    assert_eq!(["many/", "moved/"].map(|prefix| keys(prefix).as_array().map(Vec::len)), [Some(70), Some(64)]);
     browser.press("Rename");
     browser.see("location.pathname === '/ui/dc1/kv/moved/'");
     assert_eq!((keys("many/"), keys("moved/").as_array().map(Vec::len)), (Value::Null, Some(70)));
@@ -193,7 +193,8 @@ fn folders_are_moved_and_brought_back(browser: &Browser, agent: &Node, dir: &Pat
 }
 
 fn datacenters_are_added_and_removed(browser: &Browser, federation: &Federation) {
-    let (one, two) = (federation.node("dc1-gateway"), federation.node("dc2-gateway"));
+    let one = federation.node("dc1-gateway");
+    let two = federation.node("dc2-gateway");
     browser.go(&address(one, "~datacenters"));
     browser.press("Add a datacenter");
     browser.write("dialog input", "dc3");
@@ -213,9 +214,9 @@ fn datacenters_are_added_and_removed(browser: &Browser, federation: &Federation)
     assert_eq!((known(one), known(two)), (2, 1));
     assert_eq!(two.put("/v1/federation/readmit/dc1?old-certificates", "").code, 200);
     wait("both to be linked again", SOON, || {
-        let sites = list(one, "/v1/federation/sites");
-        let linked = sites.iter().filter(|site| site["State"] == "linked").count();
-        if linked == 2 && known(two) == 2 { Ok(()) } else { Err(json!(sites).to_string()) }
+        let datacenters = list(one, "/v1/federation/sites");
+        let linked = datacenters.iter().filter(|datacenter| datacenter["State"] == "linked").count();
+        if linked == 2 && known(two) == 2 { Ok(()) } else { Err(json!(datacenters).to_string()) }
     });
     remove(one, "dc2");
     browser.see("location.pathname === '/ui/~datacenters'");

@@ -31,7 +31,7 @@ pub fn tab_reaches_everything(browser: &Browser, agent: &Node) {
 const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/ui/outline.txt");
 
 /// Names of parts whose content depends on what happened.
-const COME_AND_GO: [&str; 2] = ["Map of datacenters", "What changed"];
+const VOLATILE_SECTIONS: [&str; 2] = ["Map of datacenters", "What changed"];
 
 /// Roles that are kept.
 const ROLES: [&str; 18] = [
@@ -56,19 +56,19 @@ const ROLES: [&str; 18] = [
 ];
 
 pub fn names_and_roles_are_kept(browser: &Browser, agent: &Node) {
-    let kept = fs::read_to_string(FILE).unwrap_or_default();
+    let recorded = fs::read_to_string(FILE).unwrap_or_default();
     let record = std::env::var("RECORD").is_ok_and(|v| !v.is_empty());
     let mut all = String::new();
     for (path, shown) in PAGES {
         browser.go(&address(agent, path));
         browser.read(shown);
         let head = format!("/ui/{path}\n");
-        let wanted = kept.split("== ").find_map(|page| page.strip_prefix(&head));
+        let expected = recorded.split("== ").find_map(|page| page.strip_prefix(&head));
         let mut last = String::new();
         // Some parts come later than others.
         let found = wait(&format!("the outline of /ui/{path}"), SOON, || {
             let before = std::mem::replace(&mut last, outline(browser));
-            let settled = if record { last == before } else { Some(last.as_str()) == wanted };
+            let settled = if record { last == before } else { Some(last.as_str()) == expected };
             if settled { Ok(last.clone()) } else { Err(last.clone()) }
         });
         all.push_str(&format!("== {head}{found}"));
@@ -92,9 +92,10 @@ fn add(node: &Value, depth: usize, by_id: &HashMap<&str, &Value>, lines: &mut St
     let text = |of: &str| node[of]["value"].as_str().unwrap_or_default();
     let ids = node["childIds"].as_array().into_iter().flatten();
     let children: Vec<&Value> = ids.filter_map(|id| by_id.get(id.as_str()?).copied()).collect();
-    let (role, name) = (text("role"), text("name"));
+    let role = text("role");
+    let name = text("name");
     let is_head = children.iter().any(|child| child["role"]["value"] == "columnheader");
-    if role == "list" || (role == "row" && !is_head) || COME_AND_GO.contains(&name) {
+    if role == "list" || (role == "row" && !is_head) || VOLATILE_SECTIONS.contains(&name) {
         return;
     }
     let shown = node["ignored"] != true && ROLES.contains(&role);

@@ -22,7 +22,7 @@ const TAB: char = '\u{e004}';
 const ENTER: char = '\u{e007}';
 
 /// Width of a small telephone in pixels.
-const PHONE: u32 = 360;
+const PHONE_WIDTH: u32 = 360;
 
 /// Every page, with what it shows once its answers are there.
 const PAGES: [(&str, &str); 9] = [
@@ -49,9 +49,12 @@ fn register(agent: &Node, definition: &Value) {
 #[test]
 #[ignore = "needs Node"]
 fn modules_decide_rightly() {
-    let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/client-agent/ui/tests");
-    let done =
-        Command::new("node").arg("--test").arg(folder).output().expect("this test needs Node: apt-get install nodejs");
+    let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/client-agent/ui/tests");
+    let done = Command::new("node")
+        .arg("--test")
+        .arg(directory)
+        .output()
+        .expect("this test needs Node: apt-get install nodejs");
     assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stdout));
 }
 
@@ -156,7 +159,7 @@ fn the_frame_is_in_place_before_the_modules_are(browser: &Browser, agent: &Node)
             .run("return [...document.querySelectorAll('.bar a')].map(e => [e.innerText, e.offsetLeft, e.offsetTop])")
     };
     browser.devtools("Network.enable", &json!({}));
-    for width in [Some(PHONE), None] {
+    for width in [Some(PHONE_WIDTH), None] {
         browser.width(width);
         let early = frame(&["*/main.js"], "Services");
         assert_eq!(browser.run("return document.querySelectorAll('h1').length"), 0, "no module has run");
@@ -165,7 +168,7 @@ fn the_frame_is_in_place_before_the_modules_are(browser: &Browser, agent: &Node)
 }
 
 fn everything_can_be_read(browser: &Browser, agent: &Node) {
-    for (themes, width) in [(&["light", "dark"][..], None), (&["light"][..], Some(PHONE))] {
+    for (themes, width) in [(&["light", "dark"][..], None), (&["light"][..], Some(PHONE_WIDTH))] {
         browser.width(width);
         for (path, shown) in PAGES {
             browser.go(&address(agent, path));
@@ -183,7 +186,7 @@ fn everything_can_be_read(browser: &Browser, agent: &Node) {
 
 fn no_labels_touch(browser: &Browser) {
     let script = format!("return (async () => {{ {} }})()", include_str!("labels.js"));
-    for width in [None, Some(PHONE)] {
+    for width in [None, Some(PHONE_WIDTH)] {
         browser.width(width);
         assert_eq!(browser.run(&script), json!([]), "width {width:?}");
     }
@@ -268,7 +271,7 @@ fn nobody_writes_over_another(browser: &Browser, agent: &Node) {
 }
 
 /// Elements that a text became, and whether a script in it has run.
-const MADE: &str = "return [document.querySelectorAll('img, script:not([src])').length, window.run ?? 0]";
+const INJECTED_ELEMENTS: &str = "return [document.querySelectorAll('img, script:not([src])').length, window.run ?? 0]";
 
 fn texts_stay_texts(browser: &Browser, agent: &Node) {
     let mark = "<img src=x onerror=window.run=1>";
@@ -300,7 +303,7 @@ fn texts_stay_texts(browser: &Browser, agent: &Node) {
     ] {
         browser.go(&address(agent, path));
         browser.read(shown);
-        assert_eq!(browser.run(MADE), json!([0, 0]), "{path}");
+        assert_eq!(browser.run(INJECTED_ELEMENTS), json!([0, 0]), "{path}");
     }
     let gone = json!({"Node": node["Node"]}).to_string();
     assert_eq!(agent.put("/v1/catalog/deregister", &gone).code, 200);
@@ -357,7 +360,8 @@ fn an_outage_is_still_to_be_read_when_it_is_over(browser: &Browser, agent: &Node
 #[ignore = "needs a browser"]
 fn a_service_says_who_reads_it_and_who_answers_for_it() {
     let federation = Federation::start("ui-afar", 2, 1);
-    let (one, two) = (federation.agent("dc1"), federation.agent("dc2"));
+    let one = federation.agent("dc1");
+    let two = federation.agent("dc2");
     for agent in [one, two] {
         register(agent, &json!({"ID": "web-1", "Name": "web", "Port": 80}));
     }
@@ -378,10 +382,10 @@ fn a_service_says_who_reads_it_and_who_answers_for_it() {
         if found == json!([]) { Ok(()) } else { Err(found.to_string()) }
     });
     assert_eq!(one.put("/v1/agent/service/maintenance/web-1?enable=true", "").code, 200);
-    let wanted = json!([{"Service": "web", "Datacenter": "dc2"}]);
+    let expected = json!([{"Service": "web", "Datacenter": "dc2"}]);
     wait("web to be answered by dc2", SOON, || {
         let found = one.get("/v1/internal/elsewhere").json()?;
-        if found == wanted { Ok(()) } else { Err(found.to_string()) }
+        if found == expected { Ok(()) } else { Err(found.to_string()) }
     });
     let browser = Browser::start();
     browser.go(&address(one, ""));
@@ -391,7 +395,7 @@ fn a_service_says_who_reads_it_and_who_answers_for_it() {
 }
 
 /// Requests of Consul's web interface (1.8.7), page by page, and where in the answer is what it shows.
-const OF_CONSULS: [(&str, u16, &str); 14] = [
+const CONSUL_UI_REQUESTS: [(&str, u16, &str); 14] = [
     ("/v1/catalog/datacenters", 200, "/0"),
     ("/v1/internal/ui/services?dc=dc1", 200, "/0/ChecksPassing"),
     ("/v1/health/service/web?dc=dc1", 200, "/0/Service/ID"),
@@ -417,16 +421,16 @@ const OF_CONSULS: [(&str, u16, &str); 14] = [
 #[test]
 #[ignore = "needs a browser"]
 fn another_web_interface_is_served_and_answered() {
-    let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/ui/theirs");
+    let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/ui/theirs");
     let mut federation = Federation::prepare("ui-dir", 1, 1);
-    federation.configure(|_| json!({"ui_config": {"enabled": true, "dir": folder, "content_path": "/consul/"}}));
+    federation.configure(|_| json!({"ui_config": {"enabled": true, "dir": directory, "content_path": "/consul/"}}));
     federation.nodes.iter_mut().for_each(Node::start);
     federation.settle();
     let agent = federation.agent("dc1");
     register(agent, &json!({"ID": "web-1", "Name": "web", "Port": 80}));
     assert_eq!(agent.put("/v1/kv/app/config", "colour = red").code, 200);
     wait("a session", SOON, || agent.put("/v1/session/create", r#"{"Name": "holder"}"#).ok());
-    for (path, code, shown) in OF_CONSULS {
+    for (path, code, shown) in CONSUL_UI_REQUESTS {
         wait(path, SOON, || {
             let answer = agent.get(path);
             let found = answer.code == code && (code != 200 || answer.json()?.pointer(shown).is_some());
@@ -442,7 +446,7 @@ fn another_web_interface_is_served_and_answered() {
 }
 
 /// Buttons that change something.
-const WRITING: &str = "[...document.querySelectorAll('main button, main .button')].map(e => e.innerText.trim())\
+const WRITE_BUTTONS: &str = "[...document.querySelectorAll('main button, main .button')].map(e => e.innerText.trim())\
     .filter(name => /Edit|Delete|rename|New key|Maintenance|Deregister|Add|Remove|Import|Run/.test(name))";
 
 #[test]
@@ -476,7 +480,7 @@ fn buttons_are_there_for_who_may_use_them() {
         browser.go(&address(server, path));
         browser.see("[...document.querySelectorAll('main button')].some(e => e.innerText === 'Enter a token')");
         browser.see("!document.querySelector('main').textContent.includes('All keys')");
-        assert_eq!(browser.run(&format!("return {WRITING}")), json!([]), "{path}");
+        assert_eq!(browser.run(&format!("return {WRITE_BUTTONS}")), json!([]), "{path}");
     }
     // A token that the agent does not know is not taken, and a dialog that closes gives the focus back.
     let opener = "[...document.querySelectorAll('main button')].find(e => e.innerText === 'Enter a token')";
@@ -504,11 +508,11 @@ fn buttons_are_there_for_who_may_use_them() {
             // What is folded has no text.
             browser.run("document.querySelectorAll('main details').forEach(one => one.open = true)");
             if writes {
-                browser.see(&format!("{WRITING}.length > 0"));
+                browser.see(&format!("{WRITE_BUTTONS}.length > 0"));
             } else {
                 // What the token may do was asked by now, and nothing came of it.
                 browser.see("performance.getEntriesByType('resource').some(e => e.name.endsWith('authorize') && e.responseEnd > 0)");
-                assert_eq!(browser.run(&format!("return {WRITING}")), json!([]), "{path}");
+                assert_eq!(browser.run(&format!("return {WRITE_BUTTONS}")), json!([]), "{path}");
             }
         }
         if writes {
@@ -516,7 +520,7 @@ fn buttons_are_there_for_who_may_use_them() {
             browser.read("No gateway runs in dc1");
             browser.go(&address(server, "dc1/acls/policies"));
             browser.read(mark);
-            assert_eq!(browser.run(MADE), json!([0, 0]));
+            assert_eq!(browser.run(INJECTED_ELEMENTS), json!([0, 0]));
         }
         browser.go(&address(server, "dc1/kv"));
         browser.read("app/");
@@ -545,8 +549,8 @@ fn behind_a_network(name: &str) -> (tokio::runtime::Runtime, Wan, Federation) {
 }
 
 /// That a map shows dc1 as reached in this way.
-fn reached(way: &str) -> String {
-    format!("document.querySelector('.map .spot:not(.here)')?.getAttribute('aria-label').startsWith('dc1, {way} ')")
+fn reached(path: &str) -> String {
+    format!("document.querySelector('.map .spot:not(.here)')?.getAttribute('aria-label').startsWith('dc1, {path} ')")
 }
 
 /// UDP is blocked between two datacenters and allowed again. Then the gateway is restarted, and what it saw is still to be read.
@@ -578,8 +582,8 @@ fn a_link_on_its_fallback_says_why_and_that_is_remembered() {
     browser.see(reason);
     let agent = federation.agent("dc2");
     wait("the fallback among the changes", SOON, || {
-        let told = agent.get("/v1/changes?kind=link").json()?;
+        let response = agent.get("/v1/changes?kind=link").json()?;
         let fell = |change: &Value| change["WasPath"] == "quic" && change["Path"] == "tcp" && change["Reason"] != "";
-        if told["Changes"].as_array().unwrap().iter().any(fell) { Ok(()) } else { Err(told.to_string()) }
+        if response["Changes"].as_array().unwrap().iter().any(fell) { Ok(()) } else { Err(response.to_string()) }
     });
 }

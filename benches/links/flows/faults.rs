@@ -10,20 +10,20 @@ use std::time::{Duration, Instant};
 
 use causeway_testkit::harness::{self, blink};
 
-use super::load::{self, ask, connect};
+use super::load::{self, connect, round_trip};
 use super::table::{Goal, Table};
-use super::{FLOWS, SOON, Way, number};
+use super::{FLOW_TIMEOUT, FLOWS, Route, number};
 use crate::reads::percentile;
 use crate::subject::Subject;
 
 /// Connections that are opened concurrently.
-const AT_ONCE: usize = 64;
+const CONCURRENCY: usize = 64;
 /// Timeout for detecting that a connection was closed.
-const END: Duration = Duration::from_secs(5);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Idle connections per tunnel during a partition.
-const HELD: usize = 10;
+const IDLE_CONNECTIONS: usize = 10;
 /// Time after a fault in which data may still arrive that was sent before it.
-const UNDER_WAY: Duration = Duration::from_millis(200);
+const IN_FLIGHT_TIME: Duration = Duration::from_millis(200);
 
 /// The memory of a process, in kB.
 fn memory(pid: u32) -> f64 {
@@ -35,7 +35,7 @@ fn memory(pid: u32) -> f64 {
 /// Opens a connection, and waits for a response.
 fn answered(at: SocketAddr) -> TcpStream {
     let mut stream = connect(at);
-    ask(&mut stream).unwrap();
+    round_trip(&mut stream).unwrap();
     stream
 }
 
@@ -43,8 +43,8 @@ fn answered(at: SocketAddr) -> TcpStream {
 fn open(at: SocketAddr, count: usize) -> Vec<TcpStream> {
     let part = |n: usize| (0..n).map(|_| answered(at)).collect::<Vec<_>>();
     std::thread::scope(|scope| {
-        let threads: Vec<_> = (0..AT_ONCE)
-            .map(|n| scope.spawn(move || part(count / AT_ONCE + usize::from(n < count % AT_ONCE))))
+        let threads: Vec<_> = (0..CONCURRENCY)
+            .map(|n| scope.spawn(move || part(count / CONCURRENCY + usize::from(n < count % CONCURRENCY))))
             .collect();
         threads.into_iter().flat_map(|thread| thread.join().unwrap()).collect()
     })
@@ -53,40 +53,40 @@ fn open(at: SocketAddr, count: usize) -> Vec<TcpStream> {
 /// Counts the connections that still respond.
 fn alive(streams: &mut [TcpStream]) -> usize {
     std::thread::scope(|scope| {
-        let size = streams.len().div_ceil(AT_ONCE).max(1);
+        let size = streams.len().div_ceil(CONCURRENCY).max(1);
         let threads: Vec<_> = streams
             .chunks_mut(size)
-            .map(|part| scope.spawn(|| part.iter_mut().filter_map(|stream| ask(stream).ok()).count()))
+            .map(|part| scope.spawn(|| part.iter_mut().filter_map(|stream| round_trip(stream).ok()).count()))
             .collect();
         threads.into_iter().map(|thread| thread.join().unwrap()).sum()
     })
 }
 
 /// The memory per idle connection in the process with the highest usage, and the impact on the latency of other connections.
-pub(super) fn idle(subject: &Subject, way: &Way, table: &mut Table) {
+pub(super) fn idle(subject: &Subject, route: &Route, table: &mut Table) {
     let count = number("IDLE", 2000);
-    subject.within("dc1", || drop(open(way.at, count.min(200))));
-    let alone = subject.within("dc1", || load::questions(way.at));
-    let before: Vec<f64> = way.pids.iter().map(|pid| memory(*pid)).collect();
-    let held = subject.within("dc1", || open(way.at, count));
+    subject.within("dc1", || drop(open(route.at, count.min(200))));
+    let alone = subject.within("dc1", || load::questions(route.at));
+    let before: Vec<f64> = route.pids.iter().map(|pid| memory(*pid)).collect();
+    let connections = subject.within("dc1", || open(route.at, count));
     let each: Vec<f64> =
-        way.pids.iter().zip(&before).map(|(pid, before)| (memory(*pid) - before) / count as f64).collect();
+        route.pids.iter().zip(&before).map(|(pid, before)| (memory(*pid) - before) / count as f64).collect();
     let worst = each.iter().copied().fold(0.0, f64::max);
-    if !way.pids.is_empty() {
-        table.add(Goal(9, "20"), &format!("one of {count} idle connections, in any process, kB"), way, worst);
+    if !route.pids.is_empty() {
+        table.add(Goal(9, "20"), &format!("one of {count} idle connections, in any process, kB"), route, worst);
         println!("{:16}by process: {each:.1?}", "");
     }
-    let beside = subject.within("dc1", || load::questions(way.at));
+    let beside = subject.within("dc1", || load::questions(route.at));
     let more = percentile(&beside, 99) - percentile(&alone, 99);
-    table.add(Goal(9, "0"), &format!("what {count} idle connections add to the p99 of another, ms"), way, more);
-    drop(held);
+    table.add(Goal(9, "0"), &format!("what {count} idle connections add to the p99 of another, ms"), route, more);
+    drop(connections);
 }
 
 /// Waits until a counter of the service has increased by this amount; returns false after a timeout.
 fn grows(counter: &AtomicU64, from: u64, by: u64) -> bool {
     let began = Instant::now();
     while counter.load(Ordering::SeqCst) < from + by {
-        if began.elapsed() > END {
+        if began.elapsed() > CLOSE_TIMEOUT {
             return false;
         }
         blink();
@@ -95,10 +95,10 @@ fn grows(counter: &AtomicU64, from: u64, by: u64) -> bool {
 }
 
 /// Whether half-closed and reset connections are forwarded correctly, in both directions.
-pub(super) fn ends(subject: &Subject, way: &Way, table: &mut Table) {
+pub(super) fn ends(subject: &Subject, route: &Route, table: &mut Table) {
     let connect = || {
-        let stream = answered(way.at);
-        stream.set_read_timeout(Some(END)).unwrap();
+        let stream = answered(route.at);
+        stream.set_read_timeout(Some(CLOSE_TIMEOUT)).unwrap();
         stream
     };
     let caller_ends = || {
@@ -108,7 +108,8 @@ pub(super) fn ends(subject: &Subject, way: &Way, table: &mut Table) {
         stream.read_to_end(&mut rest).is_ok() && rest == b"bye"
     };
     let service_ends = || {
-        let (mut stream, before) = (connect(), load::AFTER_END.load(Ordering::SeqCst));
+        let mut stream = connect();
+        let before = load::AFTER_END.load(Ordering::SeqCst);
         let ended = stream.write_all(b"E").is_ok() && stream.read(&mut [0]).is_ok_and(|n| n == 0);
         ended && stream.write_all(&[b'.'; 1000]).is_ok() && grows(&load::AFTER_END, before, 1000)
     };
@@ -118,29 +119,31 @@ pub(super) fn ends(subject: &Subject, way: &Way, table: &mut Table) {
         ended.is_err_and(|e| e.kind() == ErrorKind::ConnectionReset)
     };
     let caller_aborts = || {
-        let (stream, before) = (connect(), load::RESET.load(Ordering::SeqCst));
+        let stream = connect();
+        let before = load::RESET.load(Ordering::SeqCst);
         load::reset(stream);
         grows(&load::RESET, before, 1)
     };
     let passed = subject.within("dc1", || [caller_ends(), service_ends(), service_aborts(), caller_aborts()]);
     let count = passed.iter().filter(|passed| **passed).count();
-    table.add(Goal(14, "4"), "ends and resets, of 4, that arrive as they are", way, count as f64);
+    table.add(Goal(14, "4"), "ends and resets, of 4, that arrive as they are", route, count as f64);
 }
 
 /// The number of idle connections that are lost in a partition.
-pub(super) fn cut(subject: &Subject, ways: &[&Way], table: &mut Table) {
-    let mut held: Vec<Vec<TcpStream>> = ways.iter().map(|way| subject.within("dc1", || open(way.at, HELD))).collect();
+pub(super) fn cut(subject: &Subject, routes: &[&Route], table: &mut Table) {
+    let mut connections: Vec<Vec<TcpStream>> =
+        routes.iter().map(|route| subject.within("dc1", || open(route.at, IDLE_CONNECTIONS))).collect();
     let seconds = number("LONG", 40);
     subject.pair.cut(true);
     harness::beat(Instant::now() + Duration::from_secs(seconds as u64));
     subject.pair.cut(false);
     let live: Vec<usize> = std::thread::scope(|scope| {
-        let threads: Vec<_> = held.iter_mut().map(|held| scope.spawn(|| alive(held))).collect();
+        let threads: Vec<_> = connections.iter_mut().map(|connections| scope.spawn(|| alive(connections))).collect();
         threads.into_iter().map(|thread| thread.join().unwrap()).collect()
     });
-    for (way, live) in ways.iter().zip(live) {
-        let name = format!("of {HELD} idle connections, lost by a cut of {seconds} s");
-        table.add(Goal(10, "0"), &name, way, (HELD - live) as f64);
+    for (route, live) in routes.iter().zip(live) {
+        let name = format!("of {IDLE_CONNECTIONS} idle connections, lost by a cut of {seconds} s");
+        table.add(Goal(10, "0"), &name, route, (IDLE_CONNECTIONS - live) as f64);
     }
 }
 
@@ -162,10 +165,13 @@ struct Busy {
 
 impl Busy {
     fn start(at: SocketAddr) -> Self {
-        let (began, stop) = (Instant::now(), Arc::<AtomicBool>::default());
+        let began = Instant::now();
+        let stop = Arc::<AtomicBool>::default();
         let flows: Vec<Arc<Checked>> = (0..FLOWS).map(|_| Arc::default()).collect();
         let read = |flow: &Arc<Checked>| {
-            let (flow, stop, mut stream) = (flow.clone(), stop.clone(), connect(at));
+            let flow = flow.clone();
+            let stop = stop.clone();
+            let mut stream = connect(at);
             std::thread::spawn(move || {
                 let (mut buffer, mut place) = (vec![0; 64 << 10], 0);
                 stream.write_all(b"D").unwrap();
@@ -184,14 +190,14 @@ impl Busy {
         Self { began, stop, flows, threads }
     }
 
-    /// Returns the seconds until all remaining connections have received data again; at least [`UNDER_WAY`].
+    /// Returns the seconds until all remaining connections have received data again; at least [`IN_FLIGHT_TIME`].
     fn resumed(&self) -> f64 {
         let now = Instant::now();
-        let since = (now.duration_since(self.began) + UNDER_WAY).as_millis() as u64;
+        let since = (now.duration_since(self.began) + IN_FLIGHT_TIME).as_millis() as u64;
         let waits =
             |flow: &Arc<Checked>| !flow.lost.load(Ordering::SeqCst) && flow.last.load(Ordering::SeqCst) <= since;
         while self.flows.iter().any(waits) {
-            if now.elapsed() > SOON {
+            if now.elapsed() > FLOW_TIMEOUT {
                 return f64::NAN;
             }
             blink();
@@ -215,20 +221,20 @@ const NO_UDP: &str = "table ip faults {
     chain input { type filter hook input priority 0; iifname \"wan\" meta l4proto udp drop; }
 }";
 /// NAT rules that change the address of this datacenter.
-const OTHER: &str = "198.51.100.77";
+const OTHER_ADDRESS: &str = "198.51.100.77";
 const NAT: &str = "table ip faults {
     chain post { type nat hook postrouting priority 100; oifname \"wan\" meta l4proto udp snat to 198.51.100.77; }
 }";
-const MENDED: &str = "table ip faults\ndelete table ip faults";
+const REMOVE_FAULTS: &str = "table ip faults\ndelete table ip faults";
 
 /// Active and idle connections while gateways restart and the network path changes.
-pub(super) fn faults(subject: &mut Subject, way: &Way, table: &mut Table) {
+pub(super) fn faults(subject: &mut Subject, route: &Route, table: &mut Table) {
     let count = number("IDLE", 2000);
-    let mut idle = subject.within("dc1", || open(way.at, count));
-    let busy = subject.within("dc1", || Busy::start(way.at));
+    let mut idle = subject.within("dc1", || open(route.at, count));
+    let busy = subject.within("dc1", || Busy::start(route.at));
     busy.resumed();
     let mut stall = |fault: &str, seconds: f64| {
-        table.add(Goal(10, "2"), &format!("{fault}: until all of {FLOWS} busy connections go on, s"), way, seconds);
+        table.add(Goal(10, "2"), &format!("{fault}: until all of {FLOWS} busy connections go on, s"), route, seconds);
     };
     for gateway in ["dc1-gateway", "dc2-gateway"] {
         subject.terminate(gateway);
@@ -241,16 +247,16 @@ pub(super) fn faults(subject: &mut Subject, way: &Way, table: &mut Table) {
         subject.await_links();
     }
     let [near, far] = &subject.pair.sites;
-    far.ip(&format!("addr add {OTHER}/24 dev wan"));
+    far.ip(&format!("addr add {OTHER_ADDRESS}/24 dev wan"));
     far.nft(NAT);
     far.forget();
     stall("a new address", busy.resumed());
-    far.nft(MENDED);
+    far.nft(REMOVE_FAULTS);
     far.forget();
     busy.resumed();
     near.nft(NO_UDP);
     stall("UDP lost", busy.resumed());
-    near.nft(MENDED);
+    near.nft(REMOVE_FAULTS);
     stall("UDP back", busy.resumed());
     let seconds = number("LONG", 40);
     subject.pair.cut(true);
@@ -259,5 +265,5 @@ pub(super) fn faults(subject: &mut Subject, way: &Way, table: &mut Table) {
     stall(&format!("a cut of {seconds} s over"), busy.resumed());
     let live = subject.within("dc1", || alive(&mut idle));
     let name = format!("of {count} idle and {FLOWS} busy connections, lost by all of these faults");
-    table.add(Goal(10, "0"), &name, way, (count - live + busy.end()) as f64);
+    table.add(Goal(10, "0"), &name, route, (count - live + busy.end()) as f64);
 }

@@ -11,19 +11,19 @@ use causeway_testkit::harness::{self, dns, http};
 use hickory_proto::rr::RecordType;
 use serde_json::Value;
 
-use super::{PORT, SOON};
+use super::{FLOW_TIMEOUT, PORT};
 
 /// New connections per round, in sequence.
-const FIRST: usize = 20;
+const SEQUENTIAL_CONNECTIONS: usize = 20;
 /// Concurrent new connections, and their total number.
-const AT_ONCE: usize = 64;
-const MANY: usize = 2000;
+const CONCURRENCY: usize = 64;
+const TOTAL_CONNECTIONS: usize = 2000;
 /// The warm-up time of bulk transfers, and the duration of the measurement.
-const WARM: Duration = Duration::from_secs(3);
-const MEASURED: Duration = Duration::from_secs(6);
+const WARM_UP_TIME: Duration = Duration::from_secs(3);
+const MEASUREMENT_TIME: Duration = Duration::from_secs(6);
 /// Requests and datagrams per round, and the interval between them.
 pub(super) const CALLS: usize = 100;
-const BEAT: Duration = Duration::from_millis(20);
+const CALL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Bytes that were received after the service had closed its direction, and connections that clients reset.
 pub(super) static AFTER_END: AtomicU64 = AtomicU64::new(0);
@@ -100,12 +100,12 @@ pub(super) fn serve_udp() {
 pub(super) fn connect(at: SocketAddr) -> TcpStream {
     let stream = TcpStream::connect(at).unwrap();
     stream.set_nodelay(true).unwrap();
-    stream.set_read_timeout(Some(SOON)).unwrap();
+    stream.set_read_timeout(Some(FLOW_TIMEOUT)).unwrap();
     stream
 }
 
 /// Sends a request; returns the latency of the response in ms.
-pub(super) fn ask(stream: &mut TcpStream) -> std::io::Result<f64> {
+pub(super) fn round_trip(stream: &mut TcpStream) -> std::io::Result<f64> {
     let (began, mut answer) = (Instant::now(), [0; 256]);
     stream.write_all(&[b'?'; 256])?;
     stream.read_exact(&mut answer)?;
@@ -113,28 +113,29 @@ pub(super) fn ask(stream: &mut TcpStream) -> std::io::Result<f64> {
 }
 
 pub(super) fn first_answers(at: SocketAddr) -> Vec<f64> {
-    ask(&mut connect(at)).unwrap();
+    round_trip(&mut connect(at)).unwrap();
     let one = |_| {
         let began = Instant::now();
-        ask(&mut connect(at)).unwrap();
+        round_trip(&mut connect(at)).unwrap();
         began.elapsed().as_secs_f64() * 1000.0
     };
-    (0..FIRST).map(one).collect()
+    (0..SEQUENTIAL_CONNECTIONS).map(one).collect()
 }
 
 /// Returns the number of connections, and connections per second.
 pub(super) fn many_at_once(at: SocketAddr) -> (usize, f64) {
-    let (left, began) = (AtomicUsize::new(MANY), Instant::now());
+    let left = AtomicUsize::new(TOTAL_CONNECTIONS);
+    let began = Instant::now();
     std::thread::scope(|scope| {
-        for _ in 0..AT_ONCE {
+        for _ in 0..CONCURRENCY {
             scope.spawn(|| {
                 while left.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |n| n.checked_sub(1)).is_ok() {
-                    ask(&mut connect(at)).unwrap();
+                    round_trip(&mut connect(at)).unwrap();
                 }
             });
         }
     });
-    (MANY, MANY as f64 / began.elapsed().as_secs_f64())
+    (TOTAL_CONNECTIONS, TOTAL_CONNECTIONS as f64 / began.elapsed().as_secs_f64())
 }
 
 /// Connections that receive data as fast as possible.
@@ -149,7 +150,9 @@ impl Bulk {
         let (stop, taken): (Arc<AtomicBool>, Vec<Arc<AtomicU64>>) =
             (Arc::default(), (0..flows).map(|_| Arc::default()).collect());
         let reader = |taken: &Arc<AtomicU64>| {
-            let (stop, taken, mut stream) = (stop.clone(), taken.clone(), connect(at));
+            let stop = stop.clone();
+            let taken = taken.clone();
+            let mut stream = connect(at);
             std::thread::spawn(move || {
                 let mut buffer = vec![0; 256 << 10];
                 stream.write_all(b"D").unwrap();
@@ -188,12 +191,15 @@ pub(super) struct Rates {
 pub(super) fn bulk(at: SocketAddr, flows: usize) -> Rates {
     let mut small = connect(at);
     let bulk = Bulk::start(at, flows);
-    harness::beat(Instant::now() + WARM);
-    let (before, began, mut beside) = (bulk.read(), Instant::now(), Vec::new());
-    while began.elapsed() < MEASURED {
-        beside.push(ask(&mut small).unwrap());
+    harness::beat(Instant::now() + WARM_UP_TIME);
+    let before = bulk.read();
+    let began = Instant::now();
+    let mut beside = Vec::new();
+    while began.elapsed() < MEASUREMENT_TIME {
+        beside.push(round_trip(&mut small).unwrap());
     }
-    let (seconds, after) = (began.elapsed().as_secs_f64(), bulk.read());
+    let seconds = began.elapsed().as_secs_f64();
+    let after = bulk.read();
     bulk.end();
     let taken: Vec<f64> = after.iter().zip(&before).map(|(after, before)| after - before).collect();
     let (sum, squares): (f64, f64) = taken.iter().fold((0.0, 0.0), |(a, b), n| (a + n, b + n * n));
@@ -204,11 +210,12 @@ pub(super) fn bulk(at: SocketAddr, flows: usize) -> Rates {
 /// The throughput of two connections that share the link, in Mbit/s.
 pub(super) fn together(at: [SocketAddr; 2]) -> [f64; 2] {
     let both = at.map(|at| Bulk::start(at, 1));
-    harness::beat(Instant::now() + WARM);
+    harness::beat(Instant::now() + WARM_UP_TIME);
     let began = Instant::now();
     let before = both.each_ref().map(Bulk::read);
-    harness::beat(began + MEASURED);
-    let (after, seconds) = (both.each_ref().map(Bulk::read), began.elapsed().as_secs_f64());
+    harness::beat(began + MEASUREMENT_TIME);
+    let after = both.each_ref().map(Bulk::read);
+    let seconds = began.elapsed().as_secs_f64();
     both.into_iter().for_each(Bulk::end);
     [0, 1].map(|n| (after[n][0] - before[n][0]) * 8.0 / seconds / 1e6)
 }
@@ -216,7 +223,7 @@ pub(super) fn together(at: [SocketAddr; 2]) -> [f64; 2] {
 /// Runs a function during bulk transfers.
 pub(super) fn beside<T>(at: SocketAddr, flows: usize, work: impl FnOnce() -> T) -> T {
     let bulk = Bulk::start(at, flows);
-    harness::beat(Instant::now() + WARM);
+    harness::beat(Instant::now() + WARM_UP_TIME);
     let done = work();
     bulk.end();
     done
@@ -226,7 +233,7 @@ pub(super) fn beside<T>(at: SocketAddr, flows: usize, work: impl FnOnce() -> T) 
 fn steadily(call: impl Fn(usize)) -> Vec<f64> {
     let began = Instant::now();
     let timed = |n: usize| {
-        harness::beat(began + BEAT * u32::try_from(n).unwrap());
+        harness::beat(began + CALL_INTERVAL * u32::try_from(n).unwrap());
         let began = Instant::now();
         call(n);
         began.elapsed().as_secs_f64() * 1000.0
@@ -245,7 +252,8 @@ pub(super) fn calls(port: u16) -> Vec<f64> {
 /// First DNS queries for services of the other datacenter.
 pub(super) fn names(port: u16, names: &[String]) -> Vec<f64> {
     steadily(|n| {
-        let reply = dns::query_within(port, &format!("{}.service.dc2.consul.", names[n]), RecordType::A, SOON).unwrap();
+        let reply =
+            dns::query_within(port, &format!("{}.service.dc2.consul.", names[n]), RecordType::A, FLOW_TIMEOUT).unwrap();
         assert_eq!(reply.answers.len(), 1, "{}: {:?}", names[n], reply.code);
     })
 }
@@ -254,9 +262,13 @@ pub(super) fn names(port: u16, names: &[String]) -> Vec<f64> {
 pub(super) fn links(port: u16) -> Vec<f64> {
     let began = Instant::now();
     let rtt = |n: usize| {
-        harness::beat(began + BEAT * u32::try_from(n).unwrap());
+        harness::beat(began + CALL_INTERVAL * u32::try_from(n).unwrap());
         let federation: Value = http::request(port, "GET", "/v1/internal/federation", b"").json().unwrap();
-        let links = federation["Sites"].as_array().into_iter().flatten().filter_map(|site| site["Links"].as_array());
+        let links = federation["Sites"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter_map(|datacenter| datacenter["Links"].as_array());
         let rtt = links.flatten().find_map(|link| link["RttUs"].as_f64());
         rtt.unwrap_or_else(|| panic!("{federation}")) / 1000.0
     };
@@ -266,7 +278,7 @@ pub(super) fn links(port: u16) -> Vec<f64> {
 /// The latency of requests on a single connection.
 pub(super) fn questions(at: SocketAddr) -> Vec<f64> {
     let mut stream = connect(at);
-    (0..CALLS).map(|_| ask(&mut stream).unwrap()).collect()
+    (0..CALLS).map(|_| round_trip(&mut stream).unwrap()).collect()
 }
 
 /// The round trip of UDP datagrams to the service, in ms. Lost ones count as one second.

@@ -9,7 +9,7 @@ use std::time::Instant;
 use causeway_testkit::harness::{Dir, causeway, pause};
 use causeway_testkit::lab::Pair;
 
-use super::{PORT, SOON, Way, is_selected};
+use super::{FLOW_TIMEOUT, PORT, Route, is_selected};
 use crate::subject::Subject;
 
 /// The ports in dc1 on which the tunnels listen.
@@ -59,7 +59,8 @@ fn haproxy(dir: &Path) -> [(String, String); 2] {
         let part = |end: &str| fs::read(format!("{}{end}", name.display())).unwrap();
         fs::write(dir.join(format!("haproxy{kind}.pem")), [part(".pem"), part("-key.pem")].concat()).unwrap();
     }
-    let (ca, far) = (dir.join("consul-agent-ca.pem"), Pair::ADDRESSES[1]);
+    let ca = dir.join("consul-agent-ca.pem");
+    let far = Pair::ADDRESSES[1];
     let common = "global\n  maxconn 9000\ndefaults\n  mode tcp\n  timeout connect 10s\n  timeout client 1h\n  timeout server 1h\n";
     let tls = |kind: &str| {
         format!("crt {} ca-file {} verify required", dir.join(format!("haproxy{kind}.pem")).display(), ca.display())
@@ -72,7 +73,8 @@ fn haproxy(dir: &Path) -> [(String, String); 2] {
 }
 
 fn rathole() -> [(String, String); 2] {
-    let (near, token) = (Pair::ADDRESSES[0], "default_token = \"benchmark\"");
+    let near = Pair::ADDRESSES[0];
+    let token = "default_token = \"benchmark\"";
     let server = format!(
         "[server]\nbind_addr = \"{near}:2333\"\n{token}\n[server.services.db]\nbind_addr = \"127.0.0.1:{RATHOLE}\"\n"
     );
@@ -115,12 +117,16 @@ impl Peers {
                 let at = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
                 subject.within("dc1", || {
                     let mut stream = TcpStream::connect(at)?;
-                    stream.set_read_timeout(Some(SOON))?;
-                    super::load::ask(&mut stream).map(drop)
+                    stream.set_read_timeout(Some(FLOW_TIMEOUT))?;
+                    super::load::round_trip(&mut stream).map(drop)
                 })
             };
-            let (mut peer, began) = (Peer { name, port, ends }, Instant::now());
-            match std::iter::repeat_with(carries).inspect(|_| pause()).find(|c| c.is_ok() || began.elapsed() > SOON) {
+            let mut peer = Peer { name, port, ends };
+            let began = Instant::now();
+            match std::iter::repeat_with(carries)
+                .inspect(|_| pause())
+                .find(|c| c.is_ok() || began.elapsed() > FLOW_TIMEOUT)
+            {
                 Some(Ok(())) => running.push(peer),
                 other => {
                     println!("SKIP {name}: it carries no connection: {other:?}");
@@ -131,8 +137,8 @@ impl Peers {
         Self { running, _dir: dir }
     }
 
-    pub(super) fn ways(&self) -> impl Iterator<Item = Way> {
-        self.running.iter().map(|peer| Way {
+    pub(super) fn routes(&self) -> impl Iterator<Item = Route> {
+        self.running.iter().map(|peer| Route {
             name: peer.name,
             at: (Ipv4Addr::LOCALHOST, peer.port).into(),
             pids: peer.ends.iter().map(Child::id).collect(),

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::Way;
+use super::Route;
 use crate::reads::percentile;
 
 /// The number of a target in `docs/benchmarks.md`, and the goal.
@@ -21,25 +21,25 @@ struct Row {
 pub(super) struct Table(Vec<Row>);
 
 impl Table {
-    pub(super) fn add(&mut self, goal: Goal, name: &str, way: &Way, value: f64) {
-        println!("  {:<10} {:>2} {name:<64} {value:>9.2}", way.name, goal.0);
+    pub(super) fn add(&mut self, goal: Goal, name: &str, route: &Route, value: f64) {
+        println!("  {:<10} {:>2} {name:<64} {value:>9.2}", route.name, goal.0);
         let at = self.0.iter().position(|row| row.name == name).unwrap_or_else(|| {
             self.0.push(Row { name: name.to_owned(), goal, values: BTreeMap::new() });
             self.0.len() - 1
         });
-        self.0[at].values.entry(way.name).or_default().push(value);
+        self.0[at].values.entry(route.name).or_default().push(value);
     }
 
     /// Prints the medians, sorted by target number.
-    pub(super) fn print(&mut self, ways: &[&str]) {
-        println!("\n| target | figure | {} | goal |\n|{}", ways.join(" | "), "---|".repeat(ways.len() + 3));
+    pub(super) fn print(&mut self, routes: &[&str]) {
+        println!("\n| target | figure | {} | goal |\n|{}", routes.join(" | "), "---|".repeat(routes.len() + 3));
         self.0.sort_by_key(|row| row.goal.0);
         for Row { name, goal, values } in &self.0 {
-            let median = |way: &&str| match values.get(*way) {
+            let median = |route: &&str| match values.get(*route) {
                 Some(all) => figure(percentile(all, 50)),
                 None => "–".to_owned(),
             };
-            let columns: Vec<String> = ways.iter().map(median).collect();
+            let columns: Vec<String> = routes.iter().map(median).collect();
             println!("| {} | {name} | {} | {} |", goal.0, columns.join(" | "), goal.1);
         }
     }

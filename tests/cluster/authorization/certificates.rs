@@ -52,7 +52,8 @@ async fn every_method_denies_all_alike_and_a_certificate_is_good_for_its_own_alo
     };
 
     // Skips methods that need no token: they reveal only the caller's own data, or are restricted by certificate.
-    let (agent, gateway) = (channel("dc1-client"), channel("dc1-gateway"));
+    let agent = channel("dc1-client");
+    let gateway = channel("dc1-gateway");
     let made_up = "9f2b7c1e-0000-4000-8000-00000000000a";
     for (path, need) in TABLE {
         let kind = method::find(path).unwrap().kind;
@@ -127,7 +128,8 @@ async fn every_method_denies_all_alike_and_a_certificate_is_good_for_its_own_alo
         ("another authority's", stranger.issue(&subject, 9, SystemTime::now()).unwrap(), false),
     ];
     for (what, issued, enters) in cases {
-        let (cert, key) = (federation.dir.0.join("tried.pem"), federation.dir.0.join("tried-key.pem"));
+        let cert = federation.dir.0.join("tried.pem");
+        let key = federation.dir.0.join("tried-key.pem");
         fs::write(&cert, &issued.cert_pem).unwrap();
         fs::write(&key, &issued.key_pem).unwrap();
         let client = TlsClient::showing(&ca, &cert, &key);
@@ -153,12 +155,14 @@ fn listeners_refuse_certificates_of_other_datacenters() {
         assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
     }
     let ca = certs.join("consul-agent-ca.pem");
-    let (server, gateway, agent) =
-        (federation.node("dc1-server-1"), federation.node("dc1-gateway"), federation.agent("dc1"));
+    let server = federation.node("dc1-server-1");
+    let gateway = federation.node("dc1-gateway");
+    let agent = federation.agent("dc1");
     for kind in ["server", "gateway", "client", "cli"] {
         for (dc, enters) in [("dc1", true), ("dc2", false)] {
             let file = |end: &str| certs.join(format!("{dc}-{kind}-consul-0{end}.pem"));
-            let (cert, key) = (file(""), file("-key"));
+            let cert = file("");
+            let key = file("-key");
             let client = TlsClient::showing(&ca, &cert, &key);
             if enters {
                 // The ports open one after the other while the processes start.

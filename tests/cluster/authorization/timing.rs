@@ -8,13 +8,13 @@ use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
 use serde_json::json;
 
-use super::{KEY, site_at};
+use super::{KEY, start_datacenter_at};
 use crate::acl::token;
 
 const ROUNDS: usize = 100;
 
 /// Standard deviations; chance exceeds them once in two million comparisons.
-const CHANCE: f64 = 5.0;
+const MAX_DEVIATIONS: f64 = 5.0;
 
 /// Compares two series of latencies taken in pairs: how often one value is more than 1.5 times the other, minus the reverse, in standard
 /// deviations. Load on the machine affects both alike, so that equal distributions give about 0 ± 1.
@@ -36,20 +36,22 @@ fn a_longer_time_is_found_on_a_busy_machine_and_chance_is_not() {
     };
     let mut found = 0;
     for _ in 0..200 {
-        let (same, too, more) = (series(1.0), series(1.0), series(2.5));
-        assert!(longer(&same, &too).abs() < CHANCE);
+        let same = series(1.0);
+        let too = series(1.0);
+        let more = series(2.5);
+        assert!(longer(&same, &too).abs() < MAX_DEVIATIONS);
         found += usize::from(longer(&more, &same) > 2.0);
     }
     assert!(found > 150, "{found} of 200");
     // An idle machine leaves no doubt.
     let (one, twice) = (vec![Duration::from_millis(1); ROUNDS], vec![Duration::from_millis(2); ROUNDS]);
-    assert!(longer(&twice, &one) > CHANCE);
+    assert!(longer(&twice, &one) > MAX_DEVIATIONS);
 }
 
 /// Timing side channel: the latency of a refusal does not reveal whether a key or a token exists.
 #[test]
 fn refusals_take_alike_long() {
-    let (federation, root) = site_at("warn", "gates-times", &json!({}));
+    let (federation, root) = start_datacenter_at("warn", "gates-times", &json!({}));
     let server = federation.node("dc1-server-1");
     server.request("PUT", &format!("/v1/kv/{KEY}"), &root, &"v".repeat(400_000)).ok().unwrap();
     let (_, useless) = token(server, &root, "useless", "key \"other\" { policy = \"read\" }", &json!({}));
@@ -70,7 +72,8 @@ fn refusals_take_alike_long() {
                 order.shuffle(&mut rng);
                 for case in order {
                     let (_, secret, key) = cases[case];
-                    let (path, began) = (format!("/v1/kv/{key}"), Instant::now());
+                    let path = format!("/v1/kv/{key}");
+                    let began = Instant::now();
                     assert_eq!(node.request(method, &path, secret, "").code, 403);
                     took[case].push(began.elapsed());
                 }
@@ -79,7 +82,7 @@ fn refusals_take_alike_long() {
                 let by = longer(&took[one], &took[other]);
                 let what = format!("{method} at {}: {}, against {}", node.name, cases[one].0, cases[other].0);
                 println!("{what}: {by:+.1} standard deviations");
-                assert!(by.abs() < CHANCE, "one of these takes longer: {what}: {by:+.1} standard deviations");
+                assert!(by.abs() < MAX_DEVIATIONS, "one of these takes longer: {what}: {by:+.1} standard deviations");
             }
         }
     }

@@ -8,8 +8,8 @@ use std::process::Command;
 use causeway_testkit::harness::{Federation, Node, Part, SOON, causeway, http, wait};
 use serde_json::{Value, json};
 
-use super::site;
-use crate::acl::{get, lacks, said, text, token};
+use super::start_datacenter;
+use crate::acl::{get, lacks, status_and_text, text, token};
 
 fn set(node: &Node, tokens: &Value) {
     node.edit_config(|config| config["acl"]["tokens"] = tokens.clone());
@@ -55,7 +55,7 @@ fn old_keys_of_access_control_mean_what_they_meant() {
 
 #[test]
 fn tokens_of_the_agent_are_taken_up_by_a_reload_and_those_set_by_hand_are_kept() {
-    let (mut federation, root) = site("gates-tokens", &json!({ "enable_token_persistence": true }));
+    let (mut federation, root) = start_datacenter("gates-tokens", &json!({ "enable_token_persistence": true }));
     let server = federation.node("dc1-server-1");
     let rules = "node_prefix \"\" { policy = \"write\" } service_prefix \"\" { policy = \"read\" } key \"a\" { policy = \"read\" }";
     let (_, first) = token(server, &root, "first", rules, &json!({}));
@@ -80,8 +80,8 @@ fn tokens_of_the_agent_are_taken_up_by_a_reload_and_those_set_by_hand_are_kept()
         if found["Node"]["TaggedAddresses"]["lan_ipv4"].is_string() { Ok(()) } else { Err(found.to_string()) }
     });
     assert!(!agent.log().contains("restart to apply changes of these keys keys=acl.tokens"), "{}", agent.log());
-    let kept = agent.dir.join("data/acl-tokens.json");
-    assert!(!kept.exists(), "what a file says is not kept elsewhere");
+    let stored = agent.dir.join("data/acl-tokens.json");
+    assert!(!stored.exists(), "what a file says is not kept elsewhere");
     // A token set by command overrides the file and outlives reloads and restarts.
     let by_hand = Command::new(causeway())
         .args(["acl", "set-agent-token", "-http-addr", &format!("127.0.0.1:{}", agent.http), "-token", &root])
@@ -90,7 +90,7 @@ fn tokens_of_the_agent_are_taken_up_by_a_reload_and_those_set_by_hand_are_kept()
         .unwrap();
     assert!(by_hand.status.success(), "{}", String::from_utf8_lossy(&by_hand.stderr));
     assert_eq!(agent.request("PUT", "/v1/kv/a", "", "w").code, 200);
-    let file: BTreeMap<String, String> = serde_json::from_slice(&fs::read(&kept).unwrap()).unwrap();
+    let file: BTreeMap<String, String> = serde_json::from_slice(&fs::read(&stored).unwrap()).unwrap();
     assert_eq!(file, BTreeMap::from([("default".to_owned(), second.clone())]), "that one alone");
     reload();
     assert_eq!(agent.request("PUT", "/v1/kv/a", "", "x").code, 200, "over a reload");
@@ -121,7 +121,7 @@ fn tokens_of_the_agent_are_taken_up_by_a_reload_and_those_set_by_hand_are_kept()
 /// Requests waiting at an agent end when their token is deleted, and a check cannot be overwritten by its ID.
 #[test]
 fn who_waits_ends_with_the_token_and_no_check_is_taken_over() {
-    let (federation, root) = site("gates-waits", &json!({}));
+    let (federation, root) = start_datacenter("gates-waits", &json!({}));
     let server = federation.node("dc1-server-1");
     let agent = federation.agent("dc1");
     let register = |token: &str, body: &str| agent.request("PUT", "/v1/agent/service/register", token, body);
@@ -167,7 +167,9 @@ fn who_waits_ends_with_the_token_and_no_check_is_taken_over() {
     let waits: Vec<_> = paths
         .iter()
         .map(|path| {
-            let (port, path, secret) = (agent.http, path.clone(), waiting.clone());
+            let port = agent.http;
+            let path = path.clone();
+            let secret = waiting.clone();
             std::thread::spawn(move || http::request_with(port, "GET", &path, &[("X-Consul-Token", &secret)], b""))
         })
         .collect();
@@ -187,7 +189,7 @@ fn who_waits_ends_with_the_token_and_no_check_is_taken_over() {
 /// No token appears in logs, metrics, errors, archives or web pages.
 #[test]
 fn no_secret_is_in_logs_metrics_errors_archives_or_pages() {
-    let (federation, root) = site("gates-secrets", &json!({ "enable_token_persistence": true }));
+    let (federation, root) = start_datacenter("gates-secrets", &json!({ "enable_token_persistence": true }));
     let server = federation.node("dc1-server-1");
     let agent = federation.agent("dc1");
     let rules = "key_prefix \"\" { policy = \"write\" } service_prefix \"\" { policy = \"write\" } node_prefix \"\" { policy = \"write\" } agent_prefix \"\" { policy = \"write\" } query_prefix \"\" { policy = \"write\" }";
@@ -196,7 +198,7 @@ fn no_secret_is_in_logs_metrics_errors_archives_or_pages() {
     let made_up = "9f2b7c1e-0000-4000-8000-00000000000e";
     let mend = "0b7a525e-1c6d-0e4f-539a-0d7a4b1f2c41";
     let secrets = [root.as_str(), own.as_str(), mend, made_up];
-    let mut said = Vec::new();
+    let mut responses = Vec::new();
     for node in [server, agent] {
         for (which, secret) in
             [("default", own.as_str()), ("agent", &own), ("agent_recovery", mend), ("replication", &own)]
@@ -217,13 +219,18 @@ fn no_secret_is_in_logs_metrics_errors_archives_or_pages() {
                 "/v1/catalog/nodes?filter=x",
             ] {
                 let and = if path.contains('?') { '&' } else { '?' };
-                said.push(get(node, &format!("{path}{and}token={secret}"), ""));
-                said.push(get(node, path, secret));
+                responses.push(get(node, &format!("{path}{and}token={secret}"), ""));
+                responses.push(get(node, path, secret));
                 let bearer = format!("Bearer {secret}");
-                said.push(http::request_with(node.http, "PUT", path, &[("Authorization", &bearer)], b"{"));
+                responses.push(http::request_with(node.http, "PUT", path, &[("Authorization", &bearer)], b"{"));
             }
-            said.push(node.request("PUT", "/v1/agent/token/default", &root, &format!("{{\"Token\": \"{secret}\", ")));
-            said.push(node.request("PUT", "/v1/acl/token", secret, &format!("{{\"SecretID\": \"{secret}\"}}")));
+            responses.push(node.request(
+                "PUT",
+                "/v1/agent/token/default",
+                &root,
+                &format!("{{\"Token\": \"{secret}\", "),
+            ));
+            responses.push(node.request("PUT", "/v1/acl/token", secret, &format!("{{\"SecretID\": \"{secret}\"}}")));
         }
         for path in [
             "/v1/agent/self",
@@ -244,18 +251,18 @@ fn no_secret_is_in_logs_metrics_errors_archives_or_pages() {
             "/v1/acl/replication",
             "/ui/",
         ] {
-            said.push(get(node, path, &root));
+            responses.push(get(node, path, &root));
         }
         // Secrets of tokens are shown only with write access to ACLs.
-        said.push(get(node, "/v1/acl/tokens", &reader).ok().unwrap());
+        responses.push(get(node, "/v1/acl/tokens", &reader).ok().unwrap());
     }
     // A prepared query contains its token, which is shown only with write access to ACLs.
     let query = json!({ "Name": "q", "Token": own, "Service": { "Service": "web" } }).to_string();
     server.request("POST", "/v1/query", &own, &query).ok().unwrap();
-    said.push(get(server, "/v1/query", &own));
-    said.push(get(server, "/v1/query/q/explain", &own));
-    assert_eq!(said.last().unwrap().header("x-consul-results-filtered-by-acls"), Some("true"));
-    for answer in &said {
+    responses.push(get(server, "/v1/query", &own));
+    responses.push(get(server, "/v1/query/q/explain", &own));
+    assert_eq!(responses.last().unwrap().header("x-consul-results-filtered-by-acls"), Some("true"));
+    for answer in &responses {
         for secret in secrets {
             assert!(!answer.text().contains(secret), "{}", answer.text());
         }

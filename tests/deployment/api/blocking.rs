@@ -33,7 +33,8 @@ fn woken_by(machine: &Machine, token: &str, path: &str, index: u64, change: impl
 #[test]
 fn a_query_with_a_higher_index_waits_on_every_path() {
     let deployment = Deployment::shared();
-    let (agent, token) = (deployment.agent("dc1"), &deployment.token("dc1"));
+    let agent = deployment.agent("dc1");
+    let token = &deployment.token("dc1");
     agent.put("/v1/kv/api/wait/a", token, "1").ok().unwrap();
     agent.put("/v1/kv/api/wait/b", token, "1").ok().unwrap();
     let later = agent.get("/v1/kv/api/wait/b", token).index();
@@ -70,7 +71,8 @@ fn a_query_with_a_higher_index_waits_on_every_path() {
 
 /// A client that keeps its highest index sees `web` fail over and come back, and then waits again.
 fn follow_a_failover(deployment: &Deployment, token: &str) {
-    let (agent, path) = (deployment.agent("dc1"), "/v1/health/service/web?passing");
+    let agent = deployment.agent("dc1");
+    let path = "/v1/health/service/web?passing";
     let resolver = json!({ "Kind": "service-resolver", "Name": "web", "Hysteresis": "1s", "Failover": { "*": { "Datacenters": ["dc2"] } } });
     agent.put("/v1/config", token, &resolver.to_string()).ok().unwrap();
 
@@ -89,7 +91,9 @@ fn follow_a_failover(deployment: &Deployment, token: &str) {
 #[test]
 fn clients_follow_a_restore_and_a_failover_and_a_wiped_server_registers_itself() {
     let deployment = Deployment::start("restore");
-    let (server, agent, token) = (deployment.server("dc3"), deployment.agent("dc3"), &deployment.token("dc1"));
+    let server = deployment.server("dc3");
+    let agent = deployment.agent("dc3");
+    let token = &deployment.token("dc1");
     let put = |value: &str| drop(server.put("/v1/kv/k", token, value).ok().unwrap());
     let change = || put(&format!("{:?}", Instant::now()));
     let restore = || wait("the restore", SOON, || succeeded(&server.cli(&["snapshot", "restore", "saved.snap"])));

@@ -73,7 +73,8 @@ fn streams_share_a_connection_within_permissions_and_limits() {
         }
     };
     let deployment = Deployment::start_with("http2", &Options { prepare: &prepare, ..Options::default() });
-    let (server, token) = (deployment.server("dc2"), deployment.token("dc1"));
+    let server = deployment.server("dc2");
+    let token = deployment.token("dc1");
     let operator = [("x-consul-token", token.as_str())];
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let client = runtime.block_on(Client::connect(server));

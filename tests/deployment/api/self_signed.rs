@@ -57,7 +57,8 @@ impl Provider {
 
 /// Makes a new key. Returns a key set with it, and a JWT that it signed.
 fn new_key(id: &str) -> (Value, String) {
-    let (algorithm, random) = (&ECDSA_P256_SHA256_FIXED_SIGNING, SystemRandom::new());
+    let algorithm = &ECDSA_P256_SHA256_FIXED_SIGNING;
+    let random = SystemRandom::new();
     let pkcs8 = EcdsaKeyPair::generate_pkcs8(algorithm, &random).unwrap();
     let key = EcdsaKeyPair::from_pkcs8(algorithm, pkcs8.as_ref(), &random).unwrap();
     let point = key.public_key().as_ref();
@@ -73,7 +74,8 @@ fn new_key(id: &str) -> (Value, String) {
 #[test]
 fn a_login_with_a_new_key_succeeds_at_once() {
     let deployment = Deployment::shared();
-    let (server, token) = (deployment.server("dc2"), deployment.token("dc1"));
+    let server = deployment.server("dc2");
+    let token = deployment.token("dc1");
     let (provider, url) = Provider::start(server);
     let write_method = |url: &str| {
         let config = json!({ "JWKSURL": url, "JWKSCACert": CERTIFICATE, "JWTSupportedAlgs": ["ES256"] });
@@ -100,7 +102,9 @@ fn a_login_with_a_new_key_succeeds_at_once() {
     }
 
     // Tokens of an unknown key cause one fetch a second, however many there are.
-    let (unknown, began, before) = (new_key("unknown").1, Instant::now(), provider.requests.load(Ordering::SeqCst));
+    let unknown = new_key("unknown").1;
+    let began = Instant::now();
+    let before = provider.requests.load(Ordering::SeqCst);
     thread::scope(|scope| {
         for _ in 0..12 {
             scope.spawn(|| assert!(login(&unknown).text().contains("no known key")));

@@ -64,7 +64,8 @@ fn tokens_exports_and_certificates_protect_a_consul_datacenter() {
     start_gateway(&deployment, gateway, &consul);
 
     // dc2 is a secondary datacenter, and reaches the gateway through dc1.
-    let (management, password) = (deployment.token("dc1"), "/v1/kv/secret/password?dc=old&raw");
+    let management = deployment.token("dc1");
+    let password = "/v1/kv/secret/password?dc=old&raw";
     let app = deployment.create_token(r#"key_prefix "app/" { policy = "read" }"#);
     for caller in [deployment.agent("dc1"), deployment.agent("dc2")] {
         assert_eq!(wait("the Consul datacenter", SOON, || caller.get(password, &management).ok()).text(), "hunter2");

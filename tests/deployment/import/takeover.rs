@@ -23,15 +23,16 @@ fn files(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 }
 
 /// Saves a file as Consul 1.11 and later do, under the SHA-256 of the ID. Causeway names its own files in the same way.
-fn save(data: &Path, folder: &str, id: &str, contents: &Value) {
+fn save(data: &Path, directory: &str, id: &str, contents: &Value) {
     let digest = ring::digest::digest(&ring::digest::SHA256, id.as_bytes());
     let name: String = digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
-    fs::create_dir_all(data.join(folder)).unwrap();
-    fs::write(data.join(folder).join(name), contents.to_string()).unwrap();
+    fs::create_dir_all(data.join(directory)).unwrap();
+    fs::write(data.join(directory).join(name), contents.to_string()).unwrap();
 }
 
 pub(super) fn registrations_are_taken_over_with_their_tokens(deployment: &Deployment) {
-    let (agent, management) = (deployment.agent("dc2"), deployment.token("dc1"));
+    let agent = deployment.agent("dc2");
+    let management = deployment.token("dc1");
     let create = json!({"ServiceIdentities": [{"ServiceName": "api"}]}).to_string();
     let token = deployment.server("dc1").put("/v1/acl/token", &management, &create).json().unwrap()["SecretID"].clone();
     let node_id = agent.get("/v1/agent/self", &management).json().unwrap()["Config"]["NodeID"].clone();

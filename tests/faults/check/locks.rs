@@ -77,19 +77,19 @@ impl Model for Lock {
                 }
             }
             (Call::Release(session), answer) => {
-                let held = state.holder == Some(*session);
+                let is_holder = state.holder == Some(*session);
                 match answer {
-                    Some(Answer::Done(done)) if *done != held => None,
+                    Some(Answer::Done(done)) if *done != is_holder => None,
                     Some(Answer::NoSession) | Some(Answer::Holder(_)) => None,
-                    _ if held => Some(State { holder: None, ..state.clone() }),
+                    _ if is_holder => Some(State { holder: None, ..state.clone() }),
                     _ => same(),
                 }
             }
             (Call::Destroy(session), _) => {
-                let held = state.holder == Some(*session);
-                let holder = state.holder.filter(|_| !held);
+                let is_holder = state.holder == Some(*session);
+                let holder = state.holder.filter(|_| !is_holder);
                 let dead = state.dead | 1 << (session % 64);
-                Some(State { holder, dead, delayed: state.delayed || held })
+                Some(State { holder, dead, delayed: state.delayed || is_holder })
             }
             (Call::Renew(session), Some(Answer::Done(true))) => (!state.is_dead(*session)).then(|| state.clone()),
             (Call::Renew(session), Some(Answer::NoSession)) => state.is_dead(*session).then(|| state.clone()),
@@ -100,11 +100,11 @@ impl Model for Lock {
 
 /// Judges the history of a lock whose sessions end only by destruction.
 pub fn linearizable(history: &[Operation]) -> Result<(), String> {
-    let told = |op: &&Operation| {
+    let is_reported = |op: &&Operation| {
         let unknown = op.answer.is_none() && matches!(op.call, Call::Holder | Call::Renew(_) | Call::Create(_));
         !unknown && op.answer != Some(Answer::Refused)
     };
-    let mut history: Vec<Operation> = history.iter().filter(told).cloned().collect();
+    let mut history: Vec<Operation> = history.iter().filter(is_reported).cloned().collect();
     for op in history.iter_mut().filter(|op| op.answer.is_none()) {
         op.end = OPEN;
     }
@@ -126,7 +126,7 @@ pub fn linearizable(history: &[Operation]) -> Result<(), String> {
 struct Hold {
     session: Session,
     /// Start of the acquisition.
-    asked: Time,
+    requested: Time,
     /// End of the acquisition.
     from: Time,
     until: Time,
@@ -190,7 +190,7 @@ pub fn exclusive(history: &[Operation], ttl: Option<Time>, delay: Time, jumps: &
         let end =
             ends.get(session).into_iter().flatten().filter(|end| **end >= op.start).min().copied().unwrap_or(OPEN);
         let until = end.min(alive_until(*session, op.end));
-        holds.push(Hold { session: *session, asked: op.start, from: op.end, until });
+        holds.push(Hold { session: *session, requested: op.start, from: op.end, until });
     }
     for op in history {
         let (Call::Destroy(session), Some(Answer::Done(true))) = (&op.call, &op.answer) else { continue };
@@ -202,18 +202,19 @@ pub fn exclusive(history: &[Operation], ttl: Option<Time>, delay: Time, jumps: &
     }
     for (i, a) in holds.iter().enumerate() {
         for b in holds[i + 1..].iter().filter(|b| b.session != a.session) {
-            let (from, until) = (a.from.max(b.from), a.until.min(b.until));
+            let from = a.from.max(b.from);
+            let until = a.until.min(b.until);
             // It was acquired, however briefly, while another session certainly held it.
-            let within = |a: &Hold, b: &Hold| a.from <= b.asked && b.from <= a.until;
+            let within = |a: &Hold, b: &Hold| a.from <= b.requested && b.from <= a.until;
             if from < until || within(a, b) || within(b, a) {
                 return Err(format!("two had the lock from {from} to {until}: {a:?} and {b:?}"));
             }
         }
-        for (session, asked, answered) in lost.iter().filter(|(session, ..)| *session != a.session) {
-            let jumped = jumps.iter().filter(|j| j.from <= a.from && j.until >= *asked).map(|j| j.by).sum();
-            if a.asked > *answered && a.from < asked + delay.saturating_sub(jumped) {
+        for (session, requested, answered) in lost.iter().filter(|(session, ..)| *session != a.session) {
+            let jumped = jumps.iter().filter(|j| j.from <= a.from && j.until >= *requested).map(|j| j.by).sum();
+            if a.requested > *answered && a.from < requested + delay.saturating_sub(jumped) {
                 return Err(format!(
-                    "session {session} lost the lock between {asked} and {answered}, and within its lock delay of {delay} had: {a:?}"
+                    "session {session} lost the lock between {requested} and {answered}, and within its lock delay of {delay} had: {a:?}"
                 ));
             }
         }

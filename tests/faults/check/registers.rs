@@ -302,12 +302,14 @@ mod tests {
         let seed = 7;
         println!("seed {seed}");
         let mut rng = StdRng::seed_from_u64(seed);
-        let (mut good, mut bad) = (0, 0);
+        let mut good = 0;
+        let mut bad = 0;
         for _ in 0..4000 {
             let history: Vec<Operation> = (0..rng.random_range(1..7_u32))
                 .map(|n| {
                     let start = rng.random_range(0..20);
-                    let (slot, seen) = (rng.random_range(0..2), rng.random_range(0..3));
+                    let slot = rng.random_range(0..2);
+                    let seen = rng.random_range(0..3);
                     let call = match rng.random_range(0..6) {
                         0 => Call::Put(slot, n),
                         1 => Call::Cas(slot, Some(seen), n),
@@ -345,7 +347,8 @@ mod tests {
         let mut value = 0;
         for n in 0..3000_u64 {
             let client = usize::try_from(n % 10).unwrap();
-            let (start, end) = (n * 10, n * 10 + 1 + rng.random_range(0..8));
+            let start = n * 10;
+            let end = n * 10 + 1 + rng.random_range(0..8);
             if n % 3 == 0 {
                 value += 1;
                 history.push(op(client, start, end, Call::Put(0, value), Answer::Done(true)));

@@ -95,7 +95,8 @@ impl Rest {
 
     fn out(&mut self, at: usize) {
         if at != NONE {
-            let (before, after) = (self.prev[at], self.next[at]);
+            let before = self.prev[at];
+            let after = self.next[at];
             self.next[before] = after;
             if after != NONE {
                 self.prev[after] = before;
@@ -105,7 +106,8 @@ impl Rest {
 
     fn back(&mut self, at: usize) {
         if at != NONE {
-            let (before, after) = (self.prev[at], self.next[at]);
+            let before = self.prev[at];
+            let after = self.next[at];
             self.next[before] = at;
             if after != NONE {
                 self.prev[after] = at;
@@ -121,7 +123,8 @@ pub fn check<M: Model>(ops: &[Op<M::Call, M::Answer>]) -> Verdict {
     let mut done = vec![0_u64; ops.len().div_ceil(64)];
     let mut tried: HashSet<(Vec<u64>, M::State)> = HashSet::new();
     let mut order: Vec<(usize, M::State)> = Vec::new();
-    let (mut longest, mut stuck) = (Vec::new(), NONE);
+    let mut longest = Vec::new();
+    let mut stuck = NONE;
     let mut at = rest.next[HEAD];
     loop {
         // No return is left: the remaining operations are open and need not have happened.

@@ -42,7 +42,8 @@ fn is_renewed(id: &str) -> bool {
 }
 
 fn begin(number: u64) -> Kind {
-    let (ttl_ms, lock_delay_ms) = (SESSION_TTL.as_millis() as u64, LOCK_DELAY.as_millis() as u64);
+    let ttl_ms = SESSION_TTL.as_millis() as u64;
+    let lock_delay_ms = LOCK_DELAY.as_millis() as u64;
     let session = Session { id: uuid(number), node: "alpha".into(), ttl_ms, lock_delay_ms, ..Session::default() };
     Kind::SessionCreate(session)
 }
@@ -58,7 +59,9 @@ impl Datacenter {
     /// Starts a linearizable read.
     pub(super) fn begin_read(&mut self, at: usize, what: ReadKind) {
         self.request_count += 1;
-        let (now, number, gone) = (self.now, self.request_count, self.gone.len());
+        let now = self.now;
+        let number = self.request_count;
+        let gone = self.gone.len();
         let Some(server) = &mut self.hosts[at].server else { return };
         if server.raft.read(now, number) {
             server.reads.insert(number, Read { began: now, gone, what });
@@ -67,7 +70,8 @@ impl Datacenter {
 
     /// The leader ends expired sessions.
     pub(super) fn expire_sessions(&mut self, at: usize) {
-        let (start, now) = (self.start, self.now);
+        let start = self.start;
+        let now = self.now;
         let Some(server) = &mut self.hosts[at].server else { return };
         let expiry_term = server.raft.is_ready().then(|| server.raft.term());
         if expiry_term != server.expiry_term {
@@ -131,8 +135,9 @@ impl Datacenter {
         self.check_token_expiry(any);
         let Some(at) = self.leader() else { return };
         let chosen = KEYS[self.rng.random_range(0..KEYS.len())].to_owned();
-        let (reads, once, registers) =
-            (self.rng.random_bool(0.4), self.rng.random_bool(0.2), self.rng.random_bool(0.5));
+        let reads = self.rng.random_bool(0.4);
+        let once = self.rng.random_bool(0.2);
+        let registers = self.rng.random_bool(0.5);
         let makes = self.name == PRIMARY && self.rng.random_bool(0.3);
         // After the last fault, a write that can be told from others, until one is acknowledged.
         let expected = self.healed.filter(|_| !self.served);
@@ -236,7 +241,8 @@ impl Datacenter {
 
     /// The owner of this session has read the lock: it acquires a free one, and sometimes releases its own.
     fn use_lock(&mut self, at: usize, id: &str) {
-        let (start, now) = (self.start, self.now);
+        let start = self.start;
+        let now = self.now;
         let Some(server) = &self.hosts[at].server else { return };
         let entry = server.store.state().kv_get(LOCK_KEY).0;
         let holder = entry.as_ref().map_or("", |entry| entry.session.as_str());

@@ -72,7 +72,8 @@ impl Datacenter {
         if self.hosts[at].up {
             return;
         }
-        let (identity, clock_offset) = (self.hosts[at].identity.clone(), self.hosts[at].clock_offset);
+        let identity = self.hosts[at].identity.clone();
+        let clock_offset = self.hosts[at].clock_offset;
         let gossip = self.gossip(at, &identity, clock_offset);
         let random = self.rng.random();
         let disk = self.hosts[at].server.take().map_or_else(Image::default, |server| server.raft.crash(random));

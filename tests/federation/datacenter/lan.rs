@@ -50,7 +50,8 @@ impl Datacenter {
     }
 
     pub(super) fn arrive(&mut self, from: usize, to: usize, payload: Payload) {
-        let (now, address) = (self.now, self.address(to));
+        let now = self.now;
+        let address = self.address(to);
         if self.hosts[to].up && !self.runs(to) {
             if matches!(payload, Payload::ByTcp(_)) && self.runs(from) {
                 // The kernel accepts connections for a paused process.
@@ -127,7 +128,8 @@ impl Datacenter {
         let targets = self.hosts[at].joins.targets(&servers, &members);
         let answered = targets.iter().filter(|to| self.exchange(at, Self::host(**to))).count();
         let has_joined = answered > 0 || targets.is_empty();
-        let (members, random) = (self.hosts[at].gossip.members(), self.rng.random());
+        let members = self.hosts[at].gossip.members();
+        let random = self.rng.random();
         let delay = self.hosts[at].joins.pause(has_joined, &members, random);
         self.push(delay.expect("attempts are unlimited"), DatacenterEvent::Join { at, incarnation });
     }

@@ -51,7 +51,8 @@ impl Datacenter {
     }
 
     fn peer(&self, id: usize) -> Peer {
-        let (node, ip) = (self.name_of(id), self.address(id % HOST_COUNT).ip());
+        let node = self.name_of(id);
+        let ip = self.address(id % HOST_COUNT).ip();
         Peer { uuid: node.clone(), node, address: SocketAddr::new(ip, 8300).to_string() }
     }
 
@@ -89,7 +90,8 @@ impl Datacenter {
             Some((server.id, if is_fresh { Probe::Fresh } else { Probe::Initialised }))
         };
         let probes: HashMap<u64, Probe> = servers.iter().filter_map(probe).collect();
-        let (own, incarnation) = (self.hosts[at].identity.raft as u64, self.hosts[at].incarnation);
+        let own = self.hosts[at].identity.raft as u64;
+        let incarnation = self.hosts[at].incarnation;
         if let Bootstrap::Begin(voters) = peers::bootstrap(own, SERVER_COUNT, servers, &probes) {
             let voters = voters.into_keys().filter_map(|id| usize::try_from(id).ok()).collect();
             // The cluster may change between the responses and the decision.
@@ -117,11 +119,14 @@ impl Datacenter {
 
     /// The leader adjusts Raft's membership to the existing servers.
     fn reconcile_voters(&mut self, at: usize, servers: &[Candidate]) {
-        let (now, config) = (self.start + self.now, defaults());
+        let now = self.start + self.now;
+        let config = defaults();
         let unix_ms = self.wall_ms(at);
         let raises = self.rng.random_bool(0.05);
         let Some(server) = &mut self.hosts[at].server else { return };
-        let (term, own, last) = (server.raft.term(), server.raft.id(), server.raft.last());
+        let term = server.raft.term();
+        let own = server.raft.id();
+        let last = server.raft.last();
         let before = server.leader_term.take().filter(|leader_term| leader_term.term == term);
         let mut leader_term = before.unwrap_or_else(|| LeaderTerm {
             term,
@@ -204,7 +209,8 @@ impl Datacenter {
         }
         let levels = peers::servers(&self.hosts[at].gossip.members(), &self.name);
         let levels: HashMap<u64, u32> = levels.into_iter().map(|server| (server.id, server.feature_level)).collect();
-        let (now, supported_level) = (self.now, self.hosts[at].identity.supported_level);
+        let now = self.now;
+        let supported_level = self.hosts[at].identity.supported_level;
         let Some(server) = &mut self.hosts[at].server else { return false };
         let Members { voters, learners } = server.raft.members();
         let all = voters.union(learners).map(|id| (*id as u64, ""));
@@ -225,7 +231,8 @@ impl Datacenter {
     /// The leader updates the catalog from gossip.
     fn reconcile_catalog(&mut self, at: usize, members: &[Member]) {
         let Some(store) = self.store(at) else { return };
-        let (state, own) = (store.state(), &self.hosts[at].identity.name);
+        let state = store.state();
+        let own = &self.hosts[at].identity.name;
         let of = |member: &Member| reconcile::member(member, members, known(&state, &member.name).as_ref(), own);
         let commands: Vec<Command> = members.iter().flat_map(of).collect();
         for command in commands {

@@ -138,8 +138,8 @@ impl Datacenter {
         self.event(format_args!("server {at} was given a snapshot up to {}", snapshot.index));
         if let Some(server) = &self.hosts[at].server {
             server.store.restore(&mut snapshot.state.as_slice()).expect("a server reads the leader's snapshot");
-            let (level, supported_level) =
-                (server.store.state().feature_level(), self.hosts[at].identity.supported_level);
+            let level = server.store.state().feature_level();
+            let supported_level = self.hosts[at].identity.supported_level;
             assert!(
                 level <= supported_level,
                 "{}: server {at} knows level {supported_level}, and was given a snapshot of {level}",

@@ -68,7 +68,7 @@ impl Drop for Bare {
 }
 
 /// Does not return if this process was started as a [`Bare`].
-pub fn serve_if_asked() {
+pub fn serve_if_selected() {
     let Ok(role) = std::env::var(ROLE) else { return };
     std::thread::spawn(move || match serde_json::from_str(&role).unwrap() {
         Role::Http { headers, body } => tokio::runtime::Runtime::new().unwrap().block_on(http(headers, body)),

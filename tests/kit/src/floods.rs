@@ -85,19 +85,19 @@ fn head() -> Vec<u8> {
 }
 
 /// Opens an HTTP/2 connection with this write timeout.
-fn open(target: &Target, patience: Duration) -> TcpStream {
+fn open(target: &Target, timeout: Duration) -> TcpStream {
     let mut stream = target.tcp(target.node.rpc);
-    stream.set_write_timeout(Some(patience)).unwrap();
+    stream.set_write_timeout(Some(timeout)).unwrap();
     stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").unwrap();
     stream.write_all(&frame(SETTINGS, 0, 0, &[])).unwrap();
     stream
 }
 
-/// Writes pieces until the server closes the connection or `most` bytes are sent. Returns the bytes sent and whether it was closed.
-fn pour(stream: &mut TcpStream, most: usize, mut piece: impl FnMut() -> Vec<u8>) -> (usize, bool) {
+/// Writes chunks until the server closes the connection or `max_bytes` bytes are sent. Returns the bytes sent and whether it was closed.
+fn pour(stream: &mut TcpStream, max_bytes: usize, mut chunk: impl FnMut() -> Vec<u8>) -> (usize, bool) {
     let mut sent = 0;
-    while sent < most {
-        let bytes = piece();
+    while sent < max_bytes {
+        let bytes = chunk();
         if let Err(error) = stream.write_all(&bytes) {
             // A server that stops reading is not overrun either; the connection is still open.
             let full = matches!(error.kind(), std::io::ErrorKind::WouldBlock | std::io::ErrorKind::TimedOut);
@@ -111,8 +111,8 @@ fn pour(stream: &mut TcpStream, most: usize, mut piece: impl FnMut() -> Vec<u8>)
 /// HTTP/2 rapid reset (CVE-2023-44487): the server must close each connection.
 pub fn rapid_reset(target: &Target) -> Vec<TcpStream> {
     let head = head();
-    let mut held: Vec<TcpStream> = (0..4).map(|_| open(target, SOON)).collect();
-    for stream in &mut held {
+    let mut connections: Vec<TcpStream> = (0..4).map(|_| open(target, SOON)).collect();
+    for stream in &mut connections {
         let mut id = 1_u32;
         let (_, cut) = pour(stream, 4 << 20, || {
             let calls = (0..64).flat_map(|_| {
@@ -124,13 +124,13 @@ pub fn rapid_reset(target: &Target) -> Vec<TcpStream> {
         });
         assert!(cut, "{} calls were made and given up at once, and nobody minded", id / 2);
     }
-    held
+    connections
 }
 
 /// Endless CONTINUATION frames (CVE-2024-27316): the server must close each connection within 16 MiB.
 pub fn endless_headers(target: &Target) -> Vec<TcpStream> {
-    let mut held: Vec<TcpStream> = (0..4).map(|_| open(target, SOON)).collect();
-    for stream in &mut held {
+    let mut connections: Vec<TcpStream> = (0..4).map(|_| open(target, SOON)).collect();
+    for stream in &mut connections {
         stream.write_all(&frame(HEADERS, 0, 1, &head())).unwrap();
         // New fields in each frame, up to the frame size limit.
         let field = [&[0, 5][..], b"x-abc", &[100], &[b'v'; 100]].concat();
@@ -138,28 +138,28 @@ pub fn endless_headers(target: &Target) -> Vec<TcpStream> {
         let (sent, cut) = pour(stream, 64 << 20, || frame(CONTINUATION, 0, 1, &fields));
         assert!(cut && sent < 16 << 20, "{sent} bytes of headers were taken");
     }
-    held
+    connections
 }
 
 /// Empty DATA frames (CVE-2019-9518), and PING and SETTINGS frames whose acknowledgements are never read.
 pub fn empty_frames(target: &Target) -> Vec<TcpStream> {
-    let mut held = Vec::new();
-    for (first, piece) in [
+    let mut connections = Vec::new();
+    for (first, chunk) in [
         (frame(HEADERS, END_HEADERS, 1, &head()), frame(DATA, 0, 1, &[])),
         (Vec::new(), frame(PING, 0, 0, &[7; 8])),
         (Vec::new(), frame(SETTINGS, 0, 0, &[])),
     ] {
-        held.clear();
+        connections.clear();
         for _ in 0..2 {
             // A server may stop reading once its responses queue up; the write then times out.
             let mut stream = open(target, Duration::from_secs(2));
             stream.write_all(&first).unwrap();
-            let piece = piece.repeat(512);
-            pour(&mut stream, 8 << 20, || piece.clone());
-            held.push(stream);
+            let chunk = chunk.repeat(512);
+            pour(&mut stream, 8 << 20, || chunk.clone());
+            connections.push(stream);
         }
     }
-    held
+    connections
 }
 
 /// Connects from another loopback address; all of 127.0.0.0/8 is local.
@@ -174,7 +174,7 @@ pub fn from(ip: Ipv4Addr, to: u16) -> Option<TcpStream> {
 /// Idle connections from a hundred addresses to each port. Every second one sends an incomplete request first.
 pub fn idle_connections(target: &Target, count: usize) -> Vec<TcpStream> {
     let ports = [target.node.http, target.node.http, target.node.rpc, target.node.dns, target.node.serf];
-    let mut held = Vec::new();
+    let mut connections = Vec::new();
     for n in 0..count {
         let ip = Ipv4Addr::new(127, 0, 1, 1 + u8::try_from(n % 100).unwrap());
         let port = ports[n / 100 % ports.len()];
@@ -187,10 +187,14 @@ pub fn idle_connections(target: &Target, count: usize) -> Vec<TcpStream> {
             };
             let _ = stream.write_all(begin);
         }
-        held.push(stream);
+        connections.push(stream);
     }
-    assert!(held.len() > count * 9 / 10, "{} connections of {count}: more files may have to be allowed", held.len());
-    held
+    assert!(
+        connections.len() > count * 9 / 10,
+        "{} connections of {count}: more files may have to be allowed",
+        connections.len()
+    );
+    connections
 }
 
 /// A TLS ClientHello.

@@ -53,6 +53,7 @@ pub fn is_borrowed(status: &Value) -> bool {
 }
 
 /// Deadline for every wait: catches hangs, does not measure speed. Build the tests with `WAIT_SECONDS=30` to see a failure sooner.
+// rename-later: TEST_TIMEOUT
 pub const SOON: Duration = Duration::from_secs(match option_env!("WAIT_SECONDS") {
     None => 300,
     Some(text) => match u64::from_str_radix(text, 10) {
@@ -72,24 +73,27 @@ pub fn wait<T>(what: &str, within: Duration, mut probe: impl FnMut() -> Result<T
         };
         let waited = began.elapsed();
         assert!(waited <= within, "{what}: not within {within:?}; at last: {last}");
-        std::thread::park_timeout((waited / 32).clamp(STEP, 16 * STEP));
+        std::thread::park_timeout((waited / 32).clamp(POLL_INTERVAL, 16 * POLL_INTERVAL));
     }
 }
 
 /// Polling interval; no test depends on its length.
-const STEP: Duration = Duration::from_millis(15);
+const POLL_INTERVAL: Duration = Duration::from_millis(15);
 
 /// One step of a polling loop that a test writes itself.
+// rename-later: poll_delay
 pub fn pause() {
-    std::thread::park_timeout(STEP);
+    std::thread::park_timeout(POLL_INTERVAL);
 }
 
 /// As [`pause`], for loops that measure when a condition became true.
+// rename-later: short_poll_delay
 pub fn blink() {
     std::thread::park_timeout(Duration::from_millis(1));
 }
 
 /// Paces a load generator: returns when the next request is due. Never use it between an action and the check of its effect.
+// rename-later: pace_until
 pub fn beat(due: Instant) {
     while let Some(left) = due.checked_duration_since(Instant::now()).filter(|left| !left.is_zero()) {
         std::thread::park_timeout(left);
@@ -148,26 +152,26 @@ impl Drop for Dir {
 }
 
 /// Blocks of ports below the system's ephemeral range.
-const BLOCKS: u16 = 190;
-const BLOCK: u16 = 100;
+const BLOCK_COUNT: u16 = 190;
+const PORTS_PER_BLOCK: u16 = 100;
 
 /// Ports reserved for this test process. It listens on the first port of each block, which keeps other test processes out of that block.
 struct Ports {
-    held: Vec<TcpListener>,
+    reserved: Vec<TcpListener>,
     /// Not yet handed out.
     left: std::ops::Range<u16>,
 }
 
-static PORTS: Mutex<Ports> = Mutex::new(Ports { held: Vec::new(), left: 0..0 });
+static PORTS: Mutex<Ports> = Mutex::new(Ports { reserved: Vec::new(), left: 0..0 });
 
 impl Ports {
     fn next_block(&mut self) {
-        let start = u16::try_from(std::process::id() % u32::from(BLOCKS)).unwrap();
-        let blocks = (start..start + BLOCKS).map(|n| 11_000 + n % BLOCKS * BLOCK);
+        let start = u16::try_from(std::process::id() % u32::from(BLOCK_COUNT)).unwrap();
+        let blocks = (start..start + BLOCK_COUNT).map(|n| 11_000 + n % BLOCK_COUNT * PORTS_PER_BLOCK);
         let mut free = blocks.filter_map(|first| Some((first, TcpListener::bind((Ipv4Addr::LOCALHOST, first)).ok()?)));
-        let (first, held) = free.next().expect("a block of free ports");
-        self.held.push(held);
-        self.left = first + 1..first + BLOCK;
+        let (first, reserved) = free.next().expect("a block of free ports");
+        self.reserved.push(reserved);
+        self.left = first + 1..first + PORTS_PER_BLOCK;
     }
 }
 
@@ -176,7 +180,7 @@ pub fn free_port() -> u16 {
     free_ports(1)
 }
 
-/// The first of `count` consecutive free ports; `count` is less than [`BLOCK`].
+/// The first of `count` consecutive free ports; `count` is less than [`PORTS_PER_BLOCK`].
 pub fn free_ports(count: u16) -> u16 {
     let free = |port: u16| {
         let at = (Ipv4Addr::LOCALHOST, port);
@@ -195,13 +199,13 @@ pub fn free_ports(count: u16) -> u16 {
     }
 }
 
-/// As [`free_ports`]; the ports that lie `distance` higher, a multiple of [`BLOCK`], are not handed out either.
+/// As [`free_ports`]; the ports that lie `distance` higher, a multiple of [`PORTS_PER_BLOCK`], are not handed out either.
 pub fn free_ports_with_others_at(count: u16, distance: u16) -> u16 {
     loop {
         let first = free_ports(count);
         let mut ports = PORTS.lock().unwrap();
-        match TcpListener::bind((Ipv4Addr::LOCALHOST, first - first % BLOCK + distance)) {
-            Ok(held) => ports.held.push(held),
+        match TcpListener::bind((Ipv4Addr::LOCALHOST, first - first % PORTS_PER_BLOCK + distance)) {
+            Ok(reserved) => ports.reserved.push(reserved),
             Err(_) => {
                 ports.next_block();
                 continue;
@@ -223,6 +227,7 @@ pub enum Part {
 pub struct Node {
     pub name: String,
     pub dc: String,
+    // rename-later: role
     pub part: Part,
     pub dir: PathBuf,
     pub http: u16,
@@ -240,6 +245,7 @@ pub struct Node {
 }
 
 /// Reads a configuration file and expands `{{ ConfigDir }}`, for a process whose own file is in another directory.
+// rename-later: read_expanded_config
 pub fn settings_elsewhere(written: &Path) -> Value {
     let dir = written.parent().unwrap().display().to_string();
     serde_json::from_str(&fs::read_to_string(written).unwrap().replace("{{ ConfigDir }}", &dir)).unwrap()
@@ -426,6 +432,7 @@ impl Node {
     }
 
     /// Waits until the agent has found a server that answers. `token` needs the right to read nodes; an empty one is not sent.
+    // rename-later: wait_until_serving
     pub fn serves(&self, token: &str) {
         wait(&format!("{} to find a server", self.name), SOON, || {
             let nodes = self.request("GET", "/v1/catalog/nodes", token, "").json()?;
@@ -455,9 +462,9 @@ pub struct Federation {
 }
 
 impl Federation {
-    /// Starts `sites` datacenters, each with `servers` servers, a gateway and an agent, and waits until they are linked and settled.
-    pub fn start(name: &str, sites: usize, servers: usize) -> Self {
-        let mut federation = Self::prepare(name, sites, servers);
+    /// Starts `datacenters` datacenters, each with `servers` servers, a gateway and an agent, and waits until they are linked and settled.
+    pub fn start(name: &str, datacenters: usize, servers: usize) -> Self {
+        let mut federation = Self::prepare(name, datacenters, servers);
         for node in &mut federation.nodes {
             node.start();
         }
@@ -466,8 +473,8 @@ impl Federation {
     }
 
     /// As [`Federation::start`], but logs warnings only: for tests with many requests.
-    pub fn start_quietly(name: &str, sites: usize, servers: usize) -> Self {
-        let mut federation = Self::prepare(name, sites, servers);
+    pub fn start_quietly(name: &str, datacenters: usize, servers: usize) -> Self {
+        let mut federation = Self::prepare(name, datacenters, servers);
         federation.nodes.iter_mut().for_each(Node::start_quietly);
         federation.settle();
         federation
@@ -486,6 +493,7 @@ impl Federation {
 
     /// Has calls wait for a leader and for answers as long as a busy machine may need, for tests in which no read may fail. Call it
     /// before the start. With `DEFAULT_TIMEOUTS=1` it changes nothing: `.ci/nightly timeouts` runs these tests so, one at a time.
+    // rename-later: extend_rpc_timeouts
     pub fn wait_for_servers(&self) {
         if std::env::var_os("DEFAULT_TIMEOUTS").is_some() {
             return;
@@ -514,8 +522,8 @@ impl Federation {
     }
 
     /// As [`Federation::start`], without starting the processes.
-    pub fn prepare(name: &str, sites: usize, servers: usize) -> Self {
-        Self::prepare_each(name, &vec![servers; sites])
+    pub fn prepare(name: &str, datacenters: usize, servers: usize) -> Self {
+        Self::prepare_each(name, &vec![servers; datacenters])
     }
 
     /// As [`Federation::prepare`], with a number of servers for each datacenter.
@@ -621,10 +629,10 @@ impl Federation {
             wait(&format!("{} to settle", agent.dc), SOON, || {
                 for dc in &names {
                     let nodes = agent.get(&format!("/v1/catalog/nodes?dc={dc}")).ok()?.json()?;
-                    let wanted = self.nodes.iter().filter(|n| n.dc == *dc).count();
+                    let expected = self.nodes.iter().filter(|n| n.dc == *dc).count();
                     let found = nodes.as_array().map_or(0, Vec::len);
-                    if found != wanted {
-                        return Err(format!("{found} of {wanted} nodes of {dc} in the catalog"));
+                    if found != expected {
+                        return Err(format!("{found} of {expected} nodes of {dc} in the catalog"));
                     }
                 }
                 // An agent registers itself before the leader marks it as passing. Sessions need the second.

@@ -17,11 +17,12 @@ use rustix::net::{AddressFamily, SendFlags, SocketFlags, SocketType, netlink};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 /// Prefix of namespace names; the process ID follows.
-const PREFIX: &str = "causeway-test-";
+const NAME_PREFIX: &str = "causeway-test-";
 
 /// Why the lab cannot run here, if so. Probed once, since concurrent probes would disturb each other.
+// rename-later: unavailable_reason
 pub fn lacking() -> Option<&'static str> {
-    static LACKING: LazyLock<Option<String>> = LazyLock::new(look);
+    static LACKING: LazyLock<Option<String>> = LazyLock::new(probe_support);
     LACKING.as_deref()
 }
 
@@ -33,9 +34,9 @@ pub fn require() {
 }
 
 /// Tries what the lab needs and removes it again.
-fn look() -> Option<String> {
+fn probe_support() -> Option<String> {
     sweep();
-    let probe = format!("{PREFIX}{}-probe", std::process::id());
+    let probe = format!("{NAME_PREFIX}{}-probe", std::process::id());
     let made = attempt("ip", &["netns", "add", &probe], "");
     let outcome = made.and_then(|()| {
         attempt("ip", &["netns", "exec", &probe, "nft", "-f", "-"], NAT)?;
@@ -50,7 +51,7 @@ fn look() -> Option<String> {
 fn sweep() {
     for entry in fs::read_dir("/run/netns").into_iter().flatten().flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
-        let owner = name.strip_prefix(PREFIX).and_then(|rest| rest.split('-').next());
+        let owner = name.strip_prefix(NAME_PREFIX).and_then(|rest| rest.split('-').next());
         if owner.is_some_and(|pid| !Path::new("/proc").join(pid).exists()) {
             let _ = attempt("ip", &["netns", "del", &name], "");
         }
@@ -82,8 +83,8 @@ fn output(program: &str, args: &[&str], input: &str) -> Result<String, String> {
 
 /// Moves the calling thread into a namespace.
 pub fn enter(space: &str) {
-    let channel = File::open(Path::new("/run/netns").join(space)).unwrap();
-    move_into_link_name_space(channel.as_fd(), Some(LinkNameSpaceType::Network)).unwrap();
+    let handle = File::open(Path::new("/run/netns").join(space)).unwrap();
+    move_into_link_name_space(handle.as_fd(), Some(LinkNameSpaceType::Network)).unwrap();
 }
 
 /// A network namespace, deleted on drop.
@@ -96,7 +97,7 @@ impl Space {
         // Concurrent tests of one process use the same names.
         static NEXT: AtomicU32 = AtomicU32::new(0);
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
-        let space = Self { name: format!("{PREFIX}{}-{number}-{name}", std::process::id()) };
+        let space = Self { name: format!("{NAME_PREFIX}{}-{number}-{name}", std::process::id()) };
         // A leftover of a killed test whose process had the same ID.
         if Path::new("/run/netns").join(&space.name).exists() {
             attempt("ip", &["netns", "delete", &space.name], "").unwrap();
@@ -137,21 +138,23 @@ impl Space {
     /// Packets seen by this counter of the table `fw`.
     pub fn counted(&self, counter: &str) -> u64 {
         let args = ["netns", "exec", &self.name, "nft", "list", "counter", "ip", "fw", counter];
-        let said = output("ip", &args, "").unwrap();
-        let mut words = said.split_whitespace().skip_while(|w| *w != "packets").skip(1);
-        words.next().and_then(|n| n.parse().ok()).unwrap_or_else(|| panic!("{said}"))
+        let text = output("ip", &args, "").unwrap();
+        let mut words = text.split_whitespace().skip_while(|w| *w != "packets").skip(1);
+        words.next().and_then(|n| n.parse().ok()).unwrap_or_else(|| panic!("{text}"))
     }
 
     /// Packets that exceeded the next hop's MTU and must not be fragmented.
     pub fn too_large(&self) -> u64 {
         // Pairs of lines: names, values.
-        let said = self.within(|| fs::read_to_string("/proc/thread-self/net/snmp")).unwrap();
-        let mut lines = said.lines().filter(|l| l.starts_with("Ip: ")).map(str::split_whitespace);
-        let (names, values) = (lines.next().unwrap(), lines.next().unwrap());
+        let text = self.within(|| fs::read_to_string("/proc/thread-self/net/snmp")).unwrap();
+        let mut lines = text.lines().filter(|l| l.starts_with("Ip: ")).map(str::split_whitespace);
+        let names = lines.next().unwrap();
+        let values = lines.next().unwrap();
         names.zip(values).find(|(name, _)| *name == "FragFails").and_then(|(_, n)| n.parse().ok()).unwrap()
     }
 
     /// Flushes connection tracking. The NAT gives each flow a new port with its next packet from inside.
+    // rename-later: flush_conntrack
     pub fn forget(&self) {
         self.within(|| {
             let netlink = rustix::net::socket_with(
@@ -163,7 +166,9 @@ impl Space {
             .unwrap();
             // Message type: subsystem conntrack (1), delete (2); flags: request and ack; no filter, so all entries. See linux/netlink.h and
             // linux/netfilter/nfnetlink.h.
-            let (request_and_ack, number, port) = (5_u16, 1_u32, 0_u32);
+            let request_and_ack = 5_u16;
+            let number = 1_u32;
+            let port = 0_u32;
             let mut message = 20_u32.to_ne_bytes().to_vec();
             message.extend(0x0102_u16.to_ne_bytes());
             message.extend(request_and_ack.to_ne_bytes());
@@ -254,6 +259,7 @@ table ip fw {
 
 /// A datacenter behind two NATs in a row.
 pub struct Spoke {
+    // rename-later: datacenter
     pub site: Space,
     pub nats: [Space; 2],
 }
@@ -306,10 +312,12 @@ impl Lab {
     /// Address on which the hub accepts connections.
     pub const HUB: &str = "198.51.100.2:443";
     /// Address for a second gateway of the hub.
+    // rename-later: SECOND_GATEWAY
     pub const SECOND: &str = "198.51.100.3:443";
 
     pub fn new(spokes: usize, one_way: Duration) -> Self {
-        let (hub, inet) = (Space::new("hub"), Space::router("inet"));
+        let hub = Space::new("hub");
+        let inet = Space::router("inet");
         let wire = Wire::between(&inet, "hub", "198.51.100.1/24", &hub, "wan", "198.51.100.2/24", one_way);
         hub.ip("addr add 198.51.100.3/24 dev wan");
         hub.ip("route add default via 198.51.100.1");
@@ -326,23 +334,23 @@ impl Lab {
     }
 
     fn spoke(n: usize, inet: &Space) -> Spoke {
-        let site = Space::new(&format!("site{n}"));
+        let datacenter = Space::new(&format!("site{n}"));
         let nats = [Space::router(&format!("site{n}-nat1")), Space::router(&format!("site{n}-nat2"))];
-        cable(&site, "wan", "10.1.0.2/24", &nats[0], "lan", "10.1.0.1/24");
+        cable(&datacenter, "wan", "10.1.0.2/24", &nats[0], "lan", "10.1.0.1/24");
         cable(&nats[0], "wan", "100.64.1.2/24", &nats[1], "lan", "100.64.1.1/24");
         cable(&nats[1], "wan", &format!("203.0.{n}.2/24"), inet, &format!("site{n}"), &format!("203.0.{n}.1/24"));
-        site.ip("route add default via 10.1.0.1");
+        datacenter.ip("route add default via 10.1.0.1");
         nats[0].ip("route add default via 100.64.1.1");
         nats[1].ip(&format!("route add default via 203.0.{n}.1"));
         for nat in &nats {
             nat.nft(NAT);
         }
-        Spoke { site, nats }
+        Spoke { site: datacenter, nats }
     }
 }
 
 /// Port forwarding for a datacenter that accepts connections: 443 to the next firewall, or to the datacenter.
-const CHANNEL: &str = r#"
+const PORT_FORWARDING: &str = r#"
 add chain ip nat pre { type nat hook prerouting priority -100; }
 add rule ip nat pre iifname "wan" udp dport 443 dnat to INNER
 add rule ip nat pre iifname "wan" tcp dport 443 dnat to INNER
@@ -352,6 +360,7 @@ add rule ip fw forward iifname "wan" tcp dport 443 accept
 
 /// A datacenter behind three firewalls in a row. All such datacenters have the same private addresses.
 pub struct Walled {
+    // rename-later: datacenter
     pub site: Space,
     firewalls: [Space; 3],
 }
@@ -362,10 +371,10 @@ impl Walled {
 
     /// Connects datacenter `number` to the others. `open`: accepts connections on port 443 of its [`Walled::outside`].
     pub fn new(number: usize, inet: &Space, open: bool) -> Self {
-        let site = Space::new(&format!("walled{number}"));
+        let datacenter = Space::new(&format!("walled{number}"));
         let firewalls = [1, 2, 3].map(|n| Space::router(&format!("walled{number}-fw{n}")));
         let [inner, middle, outer] = &firewalls;
-        cable(&site, "wan", "10.1.0.2/24", inner, "lan", "10.1.0.1/24");
+        cable(&datacenter, "wan", "10.1.0.2/24", inner, "lan", "10.1.0.1/24");
         cable(inner, "wan", "10.2.0.2/24", middle, "lan", "10.2.0.1/24");
         cable(middle, "wan", "100.64.1.2/24", outer, "lan", "100.64.1.1/24");
         let far = format!("203.0.{number}.1");
@@ -377,16 +386,17 @@ impl Walled {
             &format!("site{number}"),
             &format!("{far}/24"),
         );
-        for (space, gateway) in [(&site, "10.1.0.1"), (inner, "10.2.0.1"), (middle, "100.64.1.1"), (outer, &far)] {
+        for (space, gateway) in [(&datacenter, "10.1.0.1"), (inner, "10.2.0.1"), (middle, "100.64.1.1"), (outer, &far)]
+        {
             space.ip(&format!("route add default via {gateway}"));
         }
         for (firewall, next) in firewalls.iter().zip([Self::INSIDE, "10.2.0.2", "100.64.1.2"]) {
             firewall.nft(NAT);
             if open {
-                firewall.nft(&CHANNEL.replace("INNER", next));
+                firewall.nft(&PORT_FORWARDING.replace("INNER", next));
             }
         }
-        Self { site, firewalls }
+        Self { site: datacenter, firewalls }
     }
 
     /// The datacenter's public address.
@@ -402,6 +412,7 @@ impl Walled {
 
 /// Two datacenters with one wire between them: no NAT, no firewall.
 pub struct Pair {
+    // rename-later: datacenters
     pub sites: [Space; 2],
     wire: Wire,
 }
@@ -411,14 +422,14 @@ impl Pair {
     pub const ADDRESSES: [&str; 2] = ["198.51.100.1", "198.51.100.2"];
 
     pub fn new(name: &str, one_way: Duration) -> Self {
-        let sites = [1, 2].map(|n| Space::new(&format!("{name}{n}")));
+        let spaces = [1, 2].map(|n| Space::new(&format!("{name}{n}")));
         let [a, b] = Self::ADDRESSES.map(|addr| format!("{addr}/24"));
-        let wire = Wire::between(&sites[0], "wan", &a, &sites[1], "wan", &b, one_way);
+        let wire = Wire::between(&spaces[0], "wan", &a, &spaces[1], "wan", &b, one_way);
         // No segmentation offload, so that the wire loses single packets and not bursts.
-        for site in &sites {
-            site.ip("link set wan gso_max_segs 1");
+        for datacenter in &spaces {
+            datacenter.ip("link set wan gso_max_segs 1");
         }
-        Self { sites, wire }
+        Self { sites: spaces, wire }
     }
 
     /// Random loss of IP packets, percent, each way.
@@ -436,14 +447,14 @@ impl Pair {
         self.lose(if cut { 100 } else { 0 });
     }
 
-    /// Limits the wire to `mbit` megabits a second, each way, with a queue of [`QUEUE`]; 0: no limit.
+    /// Limits the wire to `mbit` megabits a second, each way, with a queue of [`MAX_QUEUE_DELAY`]; 0: no limit.
     pub fn limit(&self, mbit: u32) {
         self.wire.rate.store(mbit, Ordering::SeqCst);
     }
 
     /// IP packets dropped by the full queue so far, and all that reached it, both ways.
     pub fn overflowed(&self) -> (u32, u32) {
-        (self.wire.overflowed.load(Ordering::SeqCst), self.wire.came.load(Ordering::SeqCst))
+        (self.wire.overflowed.load(Ordering::SeqCst), self.wire.offered.load(Ordering::SeqCst))
     }
 
     /// IP packets lost at random so far, both ways.
@@ -461,39 +472,40 @@ pub struct Wire {
     /// Megabits a second; 0: no limit.
     rate: Arc<AtomicU32>,
     overflowed: Arc<AtomicU32>,
-    came: Arc<AtomicU32>,
+    offered: Arc<AtomicU32>,
     threads: Vec<JoinHandle<()>>,
 }
 
 /// Longest queueing delay of a rate-limited wire.
-pub const QUEUE: Duration = Duration::from_millis(50);
+pub const MAX_QUEUE_DELAY: Duration = Duration::from_millis(50);
 
 /// UDP ports of the kernel's end of a wire and of ours, in each namespace.
-const KERNEL: u16 = 4790;
-const OURS: u16 = 4791;
+const KERNEL_PORT: u16 = 4790;
+const RELAY_PORT: u16 = 4791;
 
 impl Wire {
     fn between(a: &Space, dev_a: &str, addr_a: &str, b: &Space, dev_b: &str, addr_b: &str, one_way: Duration) -> Self {
         let end = |space: &Space, dev: &str, addr: &str| {
-            space.ip(&format!("link add {dev} type vxlan id 7 dstport {KERNEL} nolearning"));
+            space.ip(&format!("link add {dev} type vxlan id 7 dstport {KERNEL_PORT} nolearning"));
             // A loopback broadcast address: for an address of this machine, the kernel would deliver VXLAN packets internally.
-            let peer = format!("fdb append 00:00:00:00:00:00 dev {dev} dst 127.255.255.255 port {OURS}");
+            let peer = format!("fdb append 00:00:00:00:00:00 dev {dev} dst 127.255.255.255 port {RELAY_PORT}");
             let args: Vec<&str> = ["netns", "exec", &space.name, "bridge"].into_iter().chain(peer.split(' ')).collect();
             attempt("ip", &args, "").unwrap();
             space.ip(&format!("addr add {addr} dev {dev}"));
             space.ip(&format!("link set {dev} mtu 1500 up"));
-            let socket = space.within(|| UdpSocket::bind(("0.0.0.0", OURS))).unwrap();
+            let socket = space.within(|| UdpSocket::bind(("0.0.0.0", RELAY_PORT))).unwrap();
             socket.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
             Arc::new(socket)
         };
-        let (a, b) = (end(a, dev_a, addr_a), end(b, dev_b, addr_b));
+        let a = end(a, dev_a, addr_a);
+        let b = end(b, dev_b, addr_b);
         let mut wire = Self {
             stop: Arc::default(),
             loss: Arc::default(),
             lost: Arc::default(),
             rate: Arc::default(),
             overflowed: Arc::default(),
-            came: Arc::default(),
+            offered: Arc::default(),
             threads: Vec::new(),
         };
         wire.threads = [(&a, &b), (&b, &a)].into_iter().flat_map(|(from, to)| wire.lane(from, to, one_way)).collect();
@@ -502,10 +514,15 @@ impl Wire {
 
     /// Forwards one direction, in order, each packet `delay` after it arrived.
     fn lane(&self, from: &Arc<UdpSocket>, to: &Arc<UdpSocket>, delay: Duration) -> [JoinHandle<()>; 2] {
-        let (from, to, stopped, stop) =
-            (Arc::clone(from), Arc::clone(to), Arc::clone(&self.stop), Arc::clone(&self.stop));
-        let (loss, lost, rate) = (Arc::clone(&self.loss), Arc::clone(&self.lost), Arc::clone(&self.rate));
-        let (overflowed, came) = (Arc::clone(&self.overflowed), Arc::clone(&self.came));
+        let from = Arc::clone(from);
+        let to = Arc::clone(to);
+        let stopped = Arc::clone(&self.stop);
+        let stop = Arc::clone(&self.stop);
+        let loss = Arc::clone(&self.loss);
+        let lost = Arc::clone(&self.lost);
+        let rate = Arc::clone(&self.rate);
+        let overflowed = Arc::clone(&self.overflowed);
+        let offered = Arc::clone(&self.offered);
         let (queue, waiting) = mpsc::sync_channel::<(Instant, Vec<u8>)>(16_384);
         let read = std::thread::spawn(move || {
             let mut buffer = vec![0; 65_536];
@@ -521,8 +538,8 @@ impl Wire {
                 let mut leaves = now;
                 let mbit = rate.load(Ordering::Relaxed);
                 if mbit > 0 {
-                    came.fetch_add(1, Ordering::Relaxed);
-                    if free_at > now + QUEUE {
+                    offered.fetch_add(1, Ordering::Relaxed);
+                    if free_at > now + MAX_QUEUE_DELAY {
                         overflowed.fetch_add(1, Ordering::Relaxed);
                         continue;
                     }
@@ -543,7 +560,7 @@ impl Wire {
                     Err(RecvTimeoutError::Disconnected) => return,
                 };
                 crate::harness::beat(due);
-                let _ = to.send_to(&packet, ("127.0.0.1", KERNEL));
+                let _ = to.send_to(&packet, ("127.0.0.1", KERNEL_PORT));
             }
         });
         [read, write]

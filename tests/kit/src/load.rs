@@ -56,9 +56,9 @@ pub fn dnsperf(port: u16, questions: &[String], seconds: u32, options: &[&str]) 
 /// Queries the A records of these names over UDP; returns responses per second. Panics if more than 0.1 % of the queries are lost.
 pub fn dns(port: u16, names: &[String], seconds: u32) -> f64 {
     let questions: Vec<String> = names.iter().map(|n| format!("{n} A")).collect();
-    let asked = dnsperf(port, &questions, seconds, &[]);
-    assert!(asked.lost <= asked.rate * f64::from(seconds) / 1000.0, "{} questions were lost", asked.lost);
-    asked.rate
+    let result = dnsperf(port, &questions, seconds, &[]);
+    assert!(result.lost <= result.rate * f64::from(seconds) / 1000.0, "{} questions were lost", result.lost);
+    result.rate
 }
 
 /// A Knot DNS server whose zone has the same names and addresses.

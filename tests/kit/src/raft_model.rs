@@ -1,5 +1,5 @@
 //! A model of Raft: terms, quorums, linearizable reads, log compaction, and disks that lose unsynced writes. In `tests/federation` it
-//! replaces openraft, which cannot be advanced step by step. `conformance.rs` holds it to what openraft does.
+//! replaces openraft, which cannot be advanced step by step. The server's tests compare it with openraft.
 //!
 //! Time and randomness are arguments.
 
@@ -8,13 +8,14 @@ use std::rc::Rc;
 use std::time::Duration;
 
 /// Interval of a leader's heartbeats.
-const HEARTBEAT: Duration = Duration::from_millis(100);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
 /// Election timeout; up to twice as long at random.
-const ELECTION: Duration = Duration::from_millis(500);
+const ELECTION_TIMEOUT: Duration = Duration::from_millis(500);
 /// Duration of a leader's lease.
+// rename-later: LEASE_DURATION
 pub const LEASE: Duration = Duration::from_millis(400);
 /// Entries in one message.
-const BATCH: usize = 32;
+const MAX_BATCH_ENTRIES: usize = 32;
 
 /// Known bugs of other implementations, which can be put into the model to show that the simulation finds them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -185,7 +186,7 @@ impl<C> Clone for Message<C> {
 /// A message with its sender's term.
 pub type Envelope<C> = (u64, Message<C>);
 
-/// What the driver has to do.
+/// What the caller has to do.
 pub enum Effect<C> {
     Send(usize, Envelope<C>),
     /// Sync the disk, then call [`Raft::synced`].
@@ -207,7 +208,7 @@ struct Follower {
     matched: u64,
     round: u64,
     /// When the last request was sent that it has answered.
-    asked: Option<Duration>,
+    acknowledged_request: Option<Duration>,
 }
 
 enum Role {
@@ -242,7 +243,7 @@ pub struct Raft<C> {
     committed: u64,
     /// Up to where its log is known to equal that of the current leader, and the highest commit index that a leader has told it.
     matched: u64,
-    told: u64,
+    leader_commit: u64,
     applied: u64,
     due: Duration,
     round: u64,
@@ -254,7 +255,7 @@ pub struct Raft<C> {
 
 impl<C> Raft<C> {
     /// Starts a server from its disk. The store must already contain the disk's snapshot.
-    pub fn new(id: usize, disk: Image<C>, now: Duration, chance: f64) -> Self {
+    pub fn new(id: usize, disk: Image<C>, now: Duration, random: f64) -> Self {
         Self {
             id,
             members: disk.members_at(disk.last()),
@@ -265,10 +266,10 @@ impl<C> Raft<C> {
             role: Role::Follower,
             committed: disk.base.index,
             matched: 0,
-            told: 0,
+            leader_commit: 0,
             applied: disk.base.index,
             disk,
-            due: now + ELECTION.mul_f64(1.0 + chance),
+            due: now + ELECTION_TIMEOUT.mul_f64(1.0 + random),
             round: 0,
             reads: Vec::new(),
             effects: Vec::new(),
@@ -282,10 +283,11 @@ impl<C> Raft<C> {
         self
     }
 
-    /// Gives it what a follower knows beside its disk: what it has committed and applied, [`Self::matched`] and [`Self::told`].
-    pub fn knowing(mut self, committed: u64, matched: u64, told: u64) -> Self {
+    /// Gives it what a follower knows beside its disk: what it has committed and applied, [`Self::matched`] and [`Self::leader_commit`].
+    // rename-later: with_progress
+    pub fn knowing(mut self, committed: u64, matched: u64, leader_commit: u64) -> Self {
         self.committed = self.committed.max(committed);
-        (self.applied, self.matched, self.told) = (self.committed, matched, told);
+        (self.applied, self.matched, self.leader_commit) = (self.committed, matched, leader_commit);
         self
     }
 
@@ -299,12 +301,12 @@ impl<C> Raft<C> {
     }
 
     /// The disk after a crash: it has any number of the unsynced writes, the last one possibly in part.
-    pub fn crash(&self, chance: f64) -> Image<C> {
+    pub fn crash(&self, random: f64) -> Image<C> {
         if self.flaw == Some(Flaw::LostLog) {
             let base = Snapshot { members: Rc::clone(&self.members.1), ..Snapshot::default() };
             return Image { base, ..Image::default() };
         }
-        let place = chance * self.written.len() as f64;
+        let place = random * self.written.len() as f64;
         let n = (place as usize).min(self.written.len() - 1);
         let mut image = self.written[n].1.clone();
         if let Some(before) = n.checked_sub(1).map(|n| &self.written[n].1)
@@ -345,6 +347,7 @@ impl<C> Raft<C> {
     }
 
     /// Bootstraps a cluster of these servers, which include this one.
+    // rename-later: bootstrap
     pub fn found(&mut self, now: Duration, voters: BTreeSet<usize>) {
         assert_eq!(self.disk.last(), 0, "server {} begins a cluster, and is in one", self.id);
         let members = Members { voters, ..Members::default() };
@@ -366,7 +369,7 @@ impl<C> Raft<C> {
         let changed = self.members.1.voters.symmetric_difference(&members.voters).count();
         assert!(changed <= 1, "{changed} voters change at a time");
         self.append(None, Some(members));
-        self.tell(now);
+        self.replicate(now);
         true
     }
 
@@ -385,13 +388,16 @@ impl<C> Raft<C> {
 
     /// Time since a leader sent what a quorum has acknowledged, as `last_quorum_acked` of openraft. `None` on followers, and while the store
     /// of a new leader may lack what earlier ones committed.
+    // rename-later: since_quorum_contact
     pub fn unheard(&self, now: Duration) -> Option<Duration> {
         let Role::Leader { followers, .. } = &self.role else { return None };
-        let asked = self.reached(followers, |follower| follower.asked, Some(now)).filter(|_| self.is_ready())?;
-        Some(now.saturating_sub(asked))
+        let acknowledged_request =
+            self.reached(followers, |follower| follower.acknowledged_request, Some(now)).filter(|_| self.is_ready())?;
+        Some(now.saturating_sub(acknowledged_request))
     }
 
     /// Entries in the log after the snapshot.
+    // rename-later: log_length
     pub fn kept(&self) -> usize {
         self.disk.log.len()
     }
@@ -448,12 +454,12 @@ impl<C> Raft<C> {
         while self.written.len() > 1 && self.written[1].0 <= write {
             self.written.pop_front();
         }
-        self.go_on(write);
+        self.release_waiting(write);
         self.sync();
     }
 
     /// Runs the actions that waited for this write.
-    fn go_on(&mut self, write: u64) {
+    fn release_waiting(&mut self, write: u64) {
         while self.waiting.front().is_some_and(|(after, _)| *after <= write) {
             match self.waiting.pop_front() {
                 Some((_, Waiting::Send(to, letter))) => self.effects.push(Effect::Send(to, letter)),
@@ -472,7 +478,7 @@ impl<C> Raft<C> {
     fn after_sync(&mut self, what: Waiting<C>) {
         self.waiting.push_back((self.writes, what));
         if self.written.len() == 1 || self.flaw == Some(Flaw::NoSync) {
-            self.go_on(self.writes);
+            self.release_waiting(self.writes);
         }
     }
 
@@ -491,15 +497,15 @@ impl<C> Raft<C> {
         self.waiting.retain(|(_, what)| matches!(what, Waiting::Send(..)));
     }
 
-    pub fn tick(&mut self, now: Duration, chance: f64) {
+    pub fn tick(&mut self, now: Duration, random: f64) {
         if now < self.due {
             return;
         }
         if self.leads() {
-            self.due = now + HEARTBEAT;
-            return self.tell(now);
+            self.due = now + HEARTBEAT_INTERVAL;
+            return self.replicate(now);
         }
-        self.due = now + ELECTION.mul_f64(1.0 + chance);
+        self.due = now + ELECTION_TIMEOUT.mul_f64(1.0 + random);
         if !self.members.1.voters.contains(&self.id) {
             return;
         }
@@ -508,7 +514,8 @@ impl<C> Raft<C> {
         self.write();
         self.role = Role::Candidate(BTreeSet::from([self.id]));
         let last = (self.disk.term_at(self.disk.last()).unwrap_or_default(), self.disk.last());
-        let (own, members) = (self.id, Rc::clone(&self.members.1));
+        let own = self.id;
+        let members = Rc::clone(&self.members.1);
         for other in members.voters.iter().copied().filter(|other| *other != own) {
             self.send(other, Message::Candidate { last });
         }
@@ -521,8 +528,8 @@ impl<C> Raft<C> {
         }
         self.role = Role::Leader { followers: BTreeMap::new(), own: 0, since: self.disk.last() + 1 };
         self.append(None, None);
-        self.due = now + HEARTBEAT;
-        self.tell(now);
+        self.due = now + HEARTBEAT_INTERVAL;
+        self.replicate(now);
     }
 
     fn append(&mut self, command: Option<Rc<C>>, members: Option<Members>) -> (u64, u64) {
@@ -539,7 +546,7 @@ impl<C> Raft<C> {
             return None;
         }
         let place = self.append(Some(command), None);
-        self.tell(now);
+        self.replicate(now);
         Some(place)
     }
 
@@ -555,28 +562,30 @@ impl<C> Raft<C> {
         }
         self.round += 1;
         self.reads.push((number, self.round, index));
-        self.tell(now);
+        self.replicate(now);
         true
     }
 
     /// Sends each follower the entries that it lacks.
-    fn tell(&mut self, now: Duration) {
+    fn replicate(&mut self, now: Duration) {
         let others = self.others();
         let next = self.disk.last();
         let dated = now - self.unheard(now).filter(|silence| *silence >= LEASE).unwrap_or_default();
         let Role::Leader { followers, since, .. } = &mut self.role else { return };
         followers.retain(|id, _| others.contains(id));
         for id in others {
-            followers.entry(id).or_insert(Follower { next, matched: 0, round: 0, asked: None });
+            followers.entry(id).or_insert(Follower { next, matched: 0, round: 0, acknowledged_request: None });
         }
-        let (disk, round) = (&self.disk, self.round);
+        let disk = &self.disk;
+        let round = self.round;
         let committed = (self.committed >= *since).then_some(self.committed);
         let letter = |(to, follower): (&usize, &Follower)| {
             let before = follower.next - 1;
             let message = match disk.term_at(before) {
                 Some(term) => {
-                    let entries =
-                        (follower.next..=disk.last()).take(BATCH).filter_map(|index| disk.entry(index).cloned());
+                    let entries = (follower.next..=disk.last())
+                        .take(MAX_BATCH_ENTRIES)
+                        .filter_map(|index| disk.entry(index).cloned());
                     let entries = entries.collect();
                     Message::Append { before: (before, term), entries, committed, round, sent: now, dated }
                 }
@@ -589,7 +598,7 @@ impl<C> Raft<C> {
         self.effects.extend(letters);
     }
 
-    pub fn handle(&mut self, now: Duration, from: usize, (term, message): Envelope<C>, chance: f64) {
+    pub fn handle(&mut self, now: Duration, from: usize, (term, message): Envelope<C>, random: f64) {
         if term < self.disk.term {
             // A sender with an old term learns of the new one, and nothing else.
             if matches!(message, Message::Append { .. } | Message::Install { .. } | Message::Candidate { .. }) {
@@ -608,7 +617,7 @@ impl<C> Raft<C> {
                         self.disk.voted = Some(from);
                         self.write();
                     }
-                    self.due = now + ELECTION.mul_f64(1.0 + chance);
+                    self.due = now + ELECTION_TIMEOUT.mul_f64(1.0 + random);
                     self.send(from, Message::Vote);
                 }
             }
@@ -619,10 +628,10 @@ impl<C> Raft<C> {
                 }
             }
             Message::Append { before, entries, committed, round, sent, dated } => {
-                self.heard(now, chance);
+                self.reset_election_timer(now, random);
                 let (matches, index) = self.take(before, entries);
-                self.told = self.told.max(committed.unwrap_or_default());
-                self.committed = self.committed.max(self.told.min(self.matched));
+                self.leader_commit = self.leader_commit.max(committed.unwrap_or_default());
+                self.committed = self.committed.max(self.leader_commit.min(self.matched));
                 self.apply();
                 if matches {
                     self.effects.push(Effect::Heard { leader: (term, from), sent: dated, committed });
@@ -630,7 +639,7 @@ impl<C> Raft<C> {
                 self.send(from, Message::Appended { matches, index, round, sent: Some(sent) });
             }
             Message::Install { snapshot, round, sent } => {
-                self.heard(now, chance);
+                self.reset_election_timer(now, random);
                 let index = snapshot.index;
                 if index > self.committed {
                     let rest = if self.disk.term_at(index) == Some(snapshot.term) {
@@ -651,7 +660,7 @@ impl<C> Raft<C> {
                 let Role::Leader { followers, .. } = &mut self.role else { return };
                 let Some(follower) = followers.get_mut(&from) else { return };
                 follower.round = follower.round.max(round);
-                follower.asked = follower.asked.max(sent);
+                follower.acknowledged_request = follower.acknowledged_request.max(sent);
                 if matches {
                     follower.matched = follower.matched.max(index);
                     follower.next = follower.next.max(follower.matched + 1);
@@ -662,16 +671,16 @@ impl<C> Raft<C> {
                 self.commit();
                 self.answer_reads();
                 if lacks && !matches {
-                    self.tell(now);
+                    self.replicate(now);
                 }
             }
         }
     }
 
     /// The leader of the current term is alive.
-    fn heard(&mut self, now: Duration, chance: f64) {
+    fn reset_election_timer(&mut self, now: Duration, random: f64) {
         self.role = Role::Follower;
-        self.due = now + ELECTION.mul_f64(1.0 + chance);
+        self.due = now + ELECTION_TIMEOUT.mul_f64(1.0 + random);
     }
 
     /// Appends entries. Returns whether the log now equals the leader's, and up to which index.
@@ -727,10 +736,11 @@ impl<C> Raft<C> {
 
     fn answer_reads(&mut self) {
         let Role::Leader { followers, .. } = &self.role else { return };
-        let (asked, applied) = (self.reached(followers, |follower| follower.round, self.round), self.applied);
+        let acknowledged_request = self.reached(followers, |follower| follower.round, self.round);
+        let applied = self.applied;
         let effects = &mut self.effects;
         self.reads.retain(|(number, round, index)| {
-            let waits = *round > asked || *index > applied;
+            let waits = *round > acknowledged_request || *index > applied;
             if !waits {
                 effects.push(Effect::Readable(*number));
             }
@@ -739,6 +749,7 @@ impl<C> Raft<C> {
     }
 
     /// Compacts the log to a snapshot of everything applied.
+    // rename-later: compact
     pub fn shorten(&mut self, state: Vec<u8>) {
         let index = self.applied;
         let Some(term) = self.disk.term_at(index) else { return };

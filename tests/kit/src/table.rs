@@ -36,12 +36,13 @@ impl Table {
 
     /// Prints the table as Markdown.
     pub fn print(&self) {
-        let (ours, peer) = (self.columns[0], self.columns[1]);
+        let ours = self.columns[0];
+        let peer = self.columns[1];
         println!("\n| figure | unit | {} | {ours} / {peer} |", self.columns.join(" | "));
         println!("|---|---|{}---|", "---|".repeat(self.columns.len()));
         for name in &self.order {
             let row = &self.rows[name];
-            let show = |who: &str| row.values.get(who).map(|v| median(v));
+            let show = |subject: &str| row.values.get(subject).map(|v| median(v));
             let cells: Vec<String> = self.columns.iter().map(|c| show(c).map_or("–".to_owned(), number)).collect();
             let ratio = match (show(ours), show(peer)) {
                 (Some(a), Some(b)) if b > 0.0 => {

@@ -19,11 +19,11 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 /// Packets queued in one direction of one flow.
-const QUEUE: usize = 4096;
+const MAX_QUEUED_PACKETS: usize = 4096;
 /// Longest queueing delay of a rate limit; later packets are dropped.
-const LONGEST_WAIT: Duration = Duration::from_millis(500);
+const MAX_QUEUE_DELAY: Duration = Duration::from_millis(500);
 /// Headers of IPv4 and UDP.
-const HEADERS: usize = 28;
+const HEADER_BYTES: usize = 28;
 
 /// Direction of a packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -107,16 +107,16 @@ impl Shared {
     }
 
     /// Waits until TCP passes in this direction.
-    async fn speaks(&self, way: Way) {
-        let passes = |c: &Conditions| !c.dark && !c.no_tcp && c.hushed != Some(way);
+    async fn speaks(&self, direction: Way) {
+        let passes = |c: &Conditions| !c.dark && !c.no_tcp && c.hushed != Some(direction);
         // Cannot fail: `self` holds the sender.
         let _ = self.conditions.subscribe().wait_for(passes).await;
     }
 
     /// Arrival time of a UDP packet; `None`: lost.
-    fn packet(&self, way: Way, len: usize) -> Option<Instant> {
+    fn packet(&self, direction: Way, len: usize) -> Option<Instant> {
         self.packets.fetch_add(1, Ordering::SeqCst);
-        let arrives = self.fate(way, len);
+        let arrives = self.fate(direction, len);
         if arrives.is_none() {
             self.lost.fetch_add(1, Ordering::SeqCst);
         }
@@ -132,15 +132,20 @@ impl Shared {
         })
     }
 
-    fn fate(&self, way: Way, len: usize) -> Option<Instant> {
+    fn fate(&self, direction: Way, len: usize) -> Option<Instant> {
         let c = self.now();
-        if c.no_udp || c.dark || c.hushed == Some(way) || len + HEADERS > c.mtu || (c.passes.is_some() && !self.spend())
+        if c.no_udp
+            || c.dark
+            || c.hushed == Some(direction)
+            || len + HEADER_BYTES > c.mtu
+            || (c.passes.is_some() && !self.spend())
         {
             return None;
         }
-        let mut pipe = self.pipes[way as usize].lock();
+        let mut pipe = self.pipes[direction as usize].lock();
         if c.burst > 1.0 {
-            let (leave, enter) = (1.0 / c.burst, c.loss / (1.0 - c.loss) / c.burst);
+            let leave = 1.0 / c.burst;
+            let enter = c.loss / (1.0 - c.loss) / c.burst;
             let turns = if pipe.bad { leave } else { enter };
             pipe.bad ^= rand::random_bool(turns);
             if pipe.bad {
@@ -159,7 +164,7 @@ impl Pipe {
         let mut out = now;
         if let Some(rate) = c.rate {
             out = self.free.max(now) + Duration::from_secs_f64(len as f64 / rate as f64);
-            if drop_late && out > now + LONGEST_WAIT {
+            if drop_late && out > now + MAX_QUEUE_DELAY {
                 return None;
             }
             self.free = out;
@@ -233,8 +238,9 @@ impl Wan {
     }
 
     /// Blocks one direction only; `None`: neither.
-    pub fn hush(&self, way: Option<Way>) {
-        self.set(|c| c.hushed = way);
+    // rename-later: block_direction
+    pub fn hush(&self, direction: Option<Way>) {
+        self.set(|c| c.hushed = direction);
     }
 
     /// Gives flows a new source port, as after a NAT lost its state.
@@ -243,12 +249,14 @@ impl Wan {
     }
 
     /// Leads all packets and new TCP connections to another gateway, as a load balancer whose health check failed.
+    // rename-later: set_target
     pub fn lead_to(&self, target: SocketAddr) {
         *self.shared.target.lock() = target;
         self.rebind();
     }
 
     /// Gives flows this source address. On Linux, all of 127.0.0.0/8 is local.
+    // rename-later: set_source
     pub fn move_to(&self, source: IpAddr) {
         *self.shared.source.lock() = Some(source);
         self.rebind();
@@ -321,7 +329,7 @@ fn first_of_quic(packet: &[u8]) -> Option<Vec<u8>> {
 
 /// One direction of a flow: sends packets in order, each when it is due.
 fn lane(socket: Arc<UdpSocket>, to: SocketAddr) -> (mpsc::Sender<(Instant, Vec<u8>)>, JoinHandle<()>) {
-    let (queue, mut waiting) = mpsc::channel::<(Instant, Vec<u8>)>(QUEUE);
+    let (queue, mut waiting) = mpsc::channel::<(Instant, Vec<u8>)>(MAX_QUEUED_PACKETS);
     let task = tokio::spawn(async move {
         while let Some((due, bytes)) = waiting.recv().await {
             if due > Instant::now() {
@@ -391,7 +399,8 @@ async fn udp(near: Arc<UdpSocket>, shared: Arc<Shared>) {
 async fn tcp(listener: TcpListener, shared: Arc<Shared>, cut: watch::Receiver<u64>) {
     loop {
         let Ok((client, _)) = listener.accept().await else { continue };
-        let (shared, mut cut) = (Arc::clone(&shared), cut.clone());
+        let shared = Arc::clone(&shared);
+        let mut cut = cut.clone();
         cut.mark_unchanged();
         tokio::spawn(async move {
             let passed = async {
@@ -420,13 +429,14 @@ async fn pour(
     mut from: tokio::net::tcp::OwnedReadHalf,
     mut to: tokio::net::tcp::OwnedWriteHalf,
     shared: &Shared,
-    way: Way,
+    direction: Way,
 ) {
     let (queue, mut waiting) = mpsc::channel::<(Instant, Vec<u8>)>(256);
     let read = async move {
         let mut buffer = vec![0; 65536];
         while let Ok(len @ 1..) = from.read(&mut buffer).await {
-            let due = shared.pipes[way as usize].lock().due(&shared.now(), len, false).unwrap_or_else(Instant::now);
+            let due =
+                shared.pipes[direction as usize].lock().due(&shared.now(), len, false).unwrap_or_else(Instant::now);
             if queue.send((due, buffer[..len].to_vec())).await.is_err() {
                 return;
             }
@@ -435,7 +445,7 @@ async fn pour(
     let write = async move {
         while let Some((due, bytes)) = waiting.recv().await {
             tokio::time::sleep_until(due).await;
-            shared.speaks(way).await;
+            shared.speaks(direction).await;
             if to.write_all(&bytes).await.is_err() {
                 return;
             }

@@ -60,7 +60,7 @@ pub fn request_at<S: Read + Write>(
     headers: &[(&str, &str)],
     body: &[u8],
 ) -> Answer {
-    let timeout = if path.contains("wait=") { LONGEST_BLOCKING_QUERY } else { SOON };
+    let timeout = if path.contains("wait=") { BLOCKING_QUERY_TIMEOUT } else { SOON };
     let connected = TcpStream::connect_timeout(&address, SOON).and_then(|stream| {
         stream.set_read_timeout(Some(timeout))?;
         Ok(stream)
@@ -71,7 +71,7 @@ pub fn request_at<S: Read + Write>(
 }
 
 /// A blocking query waits for at most ten minutes, plus a sixteenth of jitter.
-const LONGEST_BLOCKING_QUERY: Duration = Duration::from_secs(11 * 60);
+const BLOCKING_QUERY_TIMEOUT: Duration = Duration::from_secs(11 * 60);
 
 fn exchange(
     mut stream: impl Read + Write,

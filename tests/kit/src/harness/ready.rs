@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use tempfile::TempDir;
 
-use super::{SOON, STEP};
+use super::{POLL_INTERVAL, SOON};
 
 /// The socket on which one process reports that it is ready.
 pub struct Notice {
@@ -20,7 +20,7 @@ impl Notice {
         let dir = TempDir::with_prefix("causeway-ready-").unwrap();
         let path = dir.path().join("socket");
         let socket = UnixDatagram::bind(&path).unwrap();
-        socket.set_read_timeout(Some(STEP)).unwrap();
+        socket.set_read_timeout(Some(POLL_INTERVAL)).unwrap();
         command.env("NOTIFY_SOCKET", &path);
         Self { socket, _dir: dir }
     }
