@@ -27,6 +27,7 @@ pub fn rows(table: &mut Table, subject: &Subject, rounds: usize) {
             }
         });
     };
+
     for _ in 0..rounds {
         here.put("/v1/agent/check/pass/service:plain", "").ok().unwrap();
         answers(81);

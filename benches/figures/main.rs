@@ -43,6 +43,7 @@ fn main() {
         }
         subjects
     };
+
     if on("start") {
         for round in 0..rounds {
             for mut subject in make(round) {
@@ -51,6 +52,7 @@ fn main() {
             }
         }
     }
+
     let mut subjects = make(99);
     for subject in &mut subjects {
         subject.start();
@@ -62,6 +64,7 @@ fn main() {
     if on("http") {
         reads::rows(&mut table, &subjects, rounds);
     }
+
     if on("cold") {
         for subject in &subjects {
             let agent = subject.agent("dc1");
@@ -86,6 +89,7 @@ fn main() {
             table.add("7 first remote query of a name, p99 (round trip ~0)", "ms", false, subject.kind(), p99);
         }
     }
+
     if on("elsewhere") {
         elsewhere::rows(&mut table, &subjects[0], rounds);
     }
@@ -105,6 +109,7 @@ fn main() {
             table.add("memory of the leader after this", "MB", false, subject.kind(), mb(subject.leader("dc1").pid()));
         }
     }
+
     if on("failover") {
         for subject in &mut subjects {
             let mut times = Vec::new();

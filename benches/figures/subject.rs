@@ -30,6 +30,7 @@ impl Subject {
             }
             nodes.push(Node::new(&format!("{dc}-agent"), dc, Part::Agent, &dir.0));
         }
+
         for node in &nodes {
             let lan: Vec<String> = nodes
                 .iter()

@@ -114,6 +114,7 @@ pub fn run(rounds: usize, parts: &[String]) {
     subject.pair.limit(LINK_MBIT);
     let mut table = Table::default();
     let selected: Vec<&Route> = routes.iter().filter(|route| is_selected("WAYS", route.name)).collect();
+
     for round in 0..rounds {
         for route in &selected {
             if on("connections") {
@@ -129,6 +130,7 @@ pub fn run(rounds: usize, parts: &[String]) {
             part(&mut subject, "others", |subject| others(subject, round, &mut table));
         }
     }
+
     for route in &selected {
         if on("idle") {
             part(&mut subject, "idle", |subject| faults::idle(subject, route, &mut table));
@@ -137,6 +139,7 @@ pub fn run(rounds: usize, parts: &[String]) {
             part(&mut subject, "ends", |subject| faults::ends(subject, route, &mut table));
         }
     }
+
     if on("faults") {
         part(&mut subject, "faults", |subject| faults::cut(subject, &selected, &mut table));
         part(&mut subject, "faults", |subject| faults::faults(subject, &routes[0], &mut table));
@@ -148,6 +151,7 @@ pub fn run(rounds: usize, parts: &[String]) {
         // Must be the last one, as all connections fail after it.
         part(&mut subject, "refusals", |subject| refusals::revoked(subject, &routes[0], &mut table));
     }
+
     drop(peers);
     table.print(&routes.iter().map(|route| route.name).collect::<Vec<_>>());
     println!("\n13: `GALERA=1 cargo test --test clients -- galera psql`");
@@ -191,6 +195,7 @@ fn bulk(subject: &Subject, route: &Route, flows: usize, loss: u32, table: &mut T
     } else {
         table.add(Goal(4, "–"), &small, route, percentile(&beside, 99));
     }
+
     if loss == 0 {
         table.add(Goal(6, "2"), &format!("{of}: dropped by the queue, %"), route, dropped * 100.0);
         if !route.pids.is_empty() {
@@ -214,6 +219,7 @@ fn others(subject: &Subject, round: usize, table: &mut Table) {
     let alone = subject.within("dc1", || all(&first));
     let direct = SocketAddr::new(Pair::ADDRESSES[1].parse().unwrap(), PORT);
     let plain = Route { name: "plain TCP", at: direct, pids: Vec::new() };
+
     // Before the transfers, which leave a queue behind.
     for route in [&route, &plain] {
         let datagrams = subject.within("dc1", || load::datagrams(route.at));
@@ -225,6 +231,7 @@ fn others(subject: &Subject, round: usize, table: &mut Table) {
         table.add(Goal(5, "–"), &format!("{what}, p99, ms"), &route, percentile(alone, 99));
         table.add(Goal(5, "1.2 times"), &format!("{what}, beside 16 flows, p99, ms"), &route, percentile(beside, 99));
     }
+
     let [ours, theirs] = subject.within("dc1", || load::together([at, direct]));
     for (route, mbit) in [(&route, ours), (&plain, theirs)] {
         table.add(Goal(3, "–"), "one flow beside one plain TCP connection: Mbit/s", route, mbit);

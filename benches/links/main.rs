@@ -46,6 +46,7 @@ fn main() {
     {
         return flows::run(rounds, parts);
     }
+
     if selected.is_empty() {
         flows::run(rounds, &[]);
     }
@@ -77,6 +78,7 @@ fn main() {
             }
         }
     }
+
     if on("gateway") {
         let mut subjects = vec![subject::Subject::causeway("links-two", 2)];
         subjects.extend(consul.as_ref().map(|bin| subject::Subject::consul(bin, "links-three", 3)));
@@ -89,6 +91,7 @@ fn main() {
             }
         }
     }
+
     table.print();
     println!(
         "\nRTT: the wire's nominal 80 ms. \"Above the round trip\" is above what a bare UDP echo took in the same round. Not comparable \

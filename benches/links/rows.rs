@@ -97,6 +97,7 @@ pub fn cold(subject: &Subject, round: usize, table: &mut Table) {
     let figure =
         Figure { number: 7, name: "CPU of all nodes from one such query to the next", unit: "ms", goal: "–" };
     table.add(figure, subject.kind(), cpu * 1e3 / (2 * COLD_NAMES) as f64, "");
+
     for (by, seen) in answers {
         let times: Vec<f64> = seen.iter().map(ReadResult::ms).collect();
         println!(
@@ -166,6 +167,7 @@ pub fn change(subject: &Subject, table: &mut Table) {
     subject.within("dc2", || write(1999));
     settle_on(subject, "change", 1999);
     let one_way = subject.round_trip() / 2.0;
+
     // Both functions read until the service has this port, and return the time.
     let waiting = |port: u32| {
         let mut index = 0;
@@ -191,6 +193,7 @@ pub fn change(subject: &Subject, table: &mut Table) {
         }
         None
     };
+
     for (role, from) in [("a waiting reader", 2000), ("the agent's copy (`?cached`)", 3000)] {
         let reader = |port| if from == 2000 { waiting(port) } else { copy(port) };
         let mut times = Vec::new();
@@ -264,6 +267,7 @@ pub fn cut(subject: &Subject, table: &mut Table) {
     show_three(table, kind, "at that moment", &seen, [deadline, "local speed, age shown", "local speed"]);
     let figure = Figure { number: 20, name: "link cut until dc1's own list says so", unit: "s", goal: "1.5" };
     table.add(figure, kind, known.as_secs_f64(), "");
+
     // Latencies are in milliseconds from now on: use the median of several reads.
     let mut rounds: Vec<[ReadResult; 3]> = (0..READS_OVER_DOWN_LINK).map(|_| three(subject)).collect();
     let seen = [0, 1, 2].map(|what| {
@@ -349,6 +353,7 @@ pub fn hung(subject: &Subject, table: &mut Table) {
         let failed = seen.iter().filter(|(_, s)| !s.good).count();
         (percentile(&seen.iter().map(|(_, s)| s.ms()).collect::<Vec<_>>(), 99), failed)
     };
+
     // The same readers of dc2 run in both measurements, so that only the hang differs.
     let beside_readers = || {
         let stop = AtomicBool::new(false);
@@ -362,6 +367,7 @@ pub fn hung(subject: &Subject, table: &mut Table) {
             (p99, failed, memory)
         })
     };
+
     // Warms up.
     beside_readers();
     let (first, ..) = beside_readers();
@@ -423,6 +429,7 @@ pub fn gateway(subject: &mut Subject, table: &mut Table) {
         subject.restart(&victim);
         settle(subject, "any");
     }
+
     let summary = format!("of {reads}{}{first}", if first.is_empty() { "" } else { ": " });
     let figure =
         Figure { number: 22, name: "gateway killed (Consul: a server of dc2): reads failed", unit: "reads", goal: "0" };

@@ -83,6 +83,7 @@ impl Subject {
             }
             nodes.push(Node::new(&format!("{dc}-agent"), dc, Part::Agent, &dir.0));
         }
+
         for node in &nodes {
             let own = Pair::ADDRESSES[side(&node.dc)];
             let among = |own: bool| nodes.iter().filter(move |n| (n.dc == node.dc) == own && n.name != node.name);

@@ -63,6 +63,7 @@ impl Etcd {
         };
         let members: Vec<Child> = (0..3).map_while(|n| member(n).ok()).collect();
         let mut etcd = Self { members, leader: ports[0].0, _dir: dir };
+
         // Use the member with the lowest latency, which is the leader: clients that know the cluster would choose it.
         let mut best = f64::MAX;
         for (port, _) in ports {

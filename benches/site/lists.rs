@@ -44,6 +44,7 @@ pub fn rows(runtime: &Runtime, table: &mut Table, datacenter: &Datacenter) {
         ("/v1/catalog/register".to_owned(), body.to_string().into_bytes())
     }));
     let port = datacenter.agent().http;
+
     for path in PATHS {
         let before = term(datacenter);
         let (_, times) = runtime.block_on(at_once(CLIENTS, |_| async move {

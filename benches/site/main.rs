@@ -46,6 +46,7 @@ fn main() {
         println!("CONSUL_BIN is not set: the peer's column stays empty");
     }
     assert!(load::have("dnsperf"), "dnsperf is missing: apt-get install dnsperf");
+
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let mut table = Table::new(&["causeway", "consul", "etcd", "knot", "floor"]);
     let make = |name: &str| -> Vec<Datacenter> {
@@ -83,6 +84,7 @@ fn main() {
             writes::change(&runtime, &mut table, &datacenters, rounds);
         }
     }
+
     if on("history") {
         for (mut old, mut new) in make("old").into_iter().zip(make("new")) {
             old.start();
@@ -90,12 +92,14 @@ fn main() {
             writes::history(&runtime, &mut table, &old, &new, rounds);
         }
     }
+
     if on("stall") {
         for mut datacenter in make("stall") {
             datacenter.start();
             writes::stall(&runtime, &mut table, &mut datacenter);
         }
     }
+
     if on("readers") {
         for mut datacenter in make("readers") {
             datacenter.start();
@@ -107,12 +111,14 @@ fn main() {
         }
         size::bare_waiters(&runtime, &mut table);
     }
+
     if on("views") {
         for mut datacenter in make("views") {
             datacenter.start();
             size::views(&runtime, &mut table, &datacenter);
         }
     }
+
     if on("failure") {
         size::failure(&mut table, consul.as_deref());
     }
@@ -122,12 +128,14 @@ fn main() {
             size::registrations(&runtime, &mut table, &datacenter);
         }
     }
+
     if on("checks") {
         for mut datacenter in make("checks") {
             datacenter.start();
             checks::rows(&runtime, &mut table, &datacenter);
         }
     }
+
     if on("lists") {
         for mut datacenter in make("lists") {
             datacenter.start();

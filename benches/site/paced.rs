@@ -54,6 +54,7 @@ pub fn send_queries(port: u16, names: &[String], rate: f64, time: Duration) -> P
     let began = Instant::now();
     let mut number = 0;
     let mut last = began;
+
     loop {
         let now = Instant::now();
         let running = now - began < time;

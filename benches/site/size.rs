@@ -135,6 +135,7 @@ pub fn views(runtime: &Runtime, table: &mut Table, datacenter: &Datacenter) {
         }
     });
     let after = [kb(&[agent.pid()]), kb(&servers)];
+
     for (name, (after, before)) in ["the agent", "all servers"].into_iter().zip(after.into_iter().zip(before)) {
         table.add(
             &format!("memory of a view at {name}"),
@@ -144,6 +145,7 @@ pub fn views(runtime: &Runtime, table: &mut Table, datacenter: &Datacenter) {
             (after - before) / count as f64,
         );
     }
+
     let times: Vec<f64> = runtime.block_on(async {
         let mut conn = Conn::open(agent.http).await.expect("a connection");
         let mut writer = Conn::open(datacenter.leader().http).await.expect("a connection");
@@ -173,6 +175,7 @@ pub fn registrations(runtime: &Runtime, table: &mut Table, datacenter: &Datacent
         let own = usage::status_kb(pid, "RssAnon") / 1024.0;
         table.add(&format!("{row}, without pages of files"), "MB", false, datacenter.kind(), own);
     }
+
     let before = kb(&[leader.pid()]);
     let registration = |n: usize| {
         let body = json!({

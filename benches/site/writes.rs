@@ -200,6 +200,7 @@ async fn changes(
     let mut index = 0;
     let mut writes = Vec::new();
     let mut times = Vec::new();
+
     for n in 1..=200 {
         while index == 0 {
             index = reader.call("GET", path, b"").await.expect("an answer").index;

@@ -69,6 +69,7 @@ fn keys_are_files() {
     file.sync_all().unwrap();
     drop(file);
     assert_eq!(agent.get("/v1/kv/app/written?raw").text(), "of a file, and more");
+
     let large: String = "0123456789abcdef".repeat(16_384);
     fs::write(point.join("app/large"), &large).unwrap();
     assert_eq!(agent.get("/v1/kv/app/large?raw").text(), large);

@@ -103,6 +103,7 @@ fn kdig_and_curl_over_tls_https_and_quic() {
         query_count += 1;
     }
     assert_eq!(query_count, 4);
+
     // A client that expects another name refuses the certificate.
     let port = s.tls.to_string();
     let wrong = ["@127.0.0.1", "-p", &port, &format!("+tls-ca={ca}"), "+tls-hostname=other.example.com", "+retry=0"];

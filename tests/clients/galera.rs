@@ -178,6 +178,7 @@ fn prepare([mariadbd, client, install, named]: [PathBuf; 4]) -> World {
     });
     federation.configure(|_| json!({"bind_addr": Walled::INSIDE, "exports": exports}));
     let mut datacenters = Vec::new();
+
     for number in 1..=DATACENTER_COUNT {
         let walled = Walled::new(number, &inet, number == 1);
         let dir = federation.dir.0.join(format!("site{number}"));
@@ -186,6 +187,7 @@ fn prepare([mariadbd, client, install, named]: [PathBuf; 4]) -> World {
         let bind = bind(&walled.site, &dir, dns, &named);
         datacenters.push(Datacenter { database: None, _bind: bind, walled, dir, number });
     }
+
     for node in &mut federation.nodes {
         let machine = &datacenters[usize::from(node.dc.as_bytes()[2] - b'1')];
         machine.walled.site.within(|| node.start());
@@ -193,6 +195,7 @@ fn prepare([mariadbd, client, install, named]: [PathBuf; 4]) -> World {
     let mut install = Command::new(install);
     let data = datacenters[0].dir.join("data");
     install.args(["--no-defaults", "--user=mysql", "--auth-root-authentication-method=normal", "--skip-test-db"]);
+
     // Small files, since every new node copies them.
     install.args(["--innodb-log-file-size=4M", "--innodb-undo-tablespaces=0"]);
     install.arg(format!("--datadir={}", data.display()));
@@ -238,6 +241,7 @@ wsrep_sst_method=rsync
         own = name(machine.number),
     );
     fs::write(machine.dir.join("my.cnf"), config).unwrap();
+
     // rsync transfers the state, and drops its privileges if it runs as root.
     let owned = Command::new("chown").args(["-R", "mysql:"]).arg(&machine.dir).status().unwrap();
     assert!(owned.success(), "there is no user mysql");
@@ -303,6 +307,7 @@ fn galera_runs_over_three_datacenters() {
         world.await_size(number, number);
         world.await_health(number, "passing");
     }
+
     let created =
         "create database shop; create table shop.orders (id int auto_increment primary key, text varchar(99))";
     world.application(3, created).unwrap();
@@ -335,6 +340,7 @@ fn galera_runs_over_three_datacenters() {
     world.await_health(2, "critical");
     world.application(1, &insert("third")).unwrap();
     assert!(world.sql(2, &insert("lost")).is_err(), "a node without a majority took a write");
+
     world.datacenters[1].walled.cut(false);
     world.await_size(2, 3);
     await_orders(&world, 2, "first,second,third");

@@ -80,6 +80,7 @@ fn srv_records_fill_a_server_template() {
     let dir = subject.federation.dir.0.join("haproxy");
     fs::create_dir_all(&dir).unwrap();
     let front = free_port();
+
     // A Unix socket's path has less than 108 bytes.
     let socket = dir.join("s");
     let config = format!(
@@ -142,6 +143,7 @@ backend web
             _ => Ok(()),
         }
     });
+
     let got = answers(6);
     assert!(!got.contains(&backends[0].1.to_string()) && got.iter().all(|a| a.parse::<u16>().is_ok()), "{got:?}");
     assert_eq!(agent.put("/v1/agent/check/pass/shop-0", "").code, 200);

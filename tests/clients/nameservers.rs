@@ -86,6 +86,7 @@ fn the_zone(program: &Path, port: u16, subject: &Subject) {
         let reply = query(&["web.service.consul", "A"]);
         if reply.answers == ["A 10.6.0.1", "A 10.6.0.2"] { Ok(()) } else { Err(format!("{reply:?}")) }
     });
+
     let reply = query(&["blue.web.service.consul", "SRV"]);
     assert_eq!(reply.answers, ["SRV 1 1 8001 0a060001.addr.dc1.consul."], "{reply:?}");
     assert!(reply.has("ra"), "{reply:?}");
@@ -93,6 +94,7 @@ fn the_zone(program: &Path, port: u16, subject: &Subject) {
     assert_eq!(query(&["0a060001.addr.dc1.consul", "A"]).answers, ["A 10.6.0.1"]);
     assert_eq!(query(&["_web._blue.service.consul", "SRV"]).answers.len(), 1);
     assert_eq!(query(&[&format!("{}.node.consul", agent.name), "A"]).answers, ["A 127.0.0.1"]);
+
     let reply = query(&["nobody.service.consul", "A"]);
     assert_eq!((reply.status.as_str(), reply.answers.len()), ("NXDOMAIN", 0), "{reply:?}");
     let reply = query(&["web.service.consul", "AAAA"]);
@@ -198,6 +200,7 @@ zone "example.test" {{ type primary; file "{dir}/zone"; }};
     command.args(["-g", "-n", "1", "-c"]).arg(dir.join("named.conf"));
     let _running = Daemon::start(command, &dir.join("named.log"));
     the_zone(&program, port, &subject);
+
     // BIND refuses an SOA record from above the forwarded zone.
     for (name, status) in [("web.service.dc1.consul", "NOERROR"), ("nobody.service.dc1.consul", "NXDOMAIN")] {
         let reply = dig(&program, port, &[name, "AAAA"]);

@@ -176,6 +176,7 @@ fn postgresql_fails_over() {
         "1",
     );
     assert_eq!(first.sql("create table t (v int); insert into t values (1)"), "");
+
     second.become_so("the row is copied", SOON, "select v from t", "1");
     role(agent, "master", &first);
     role(agent, "replica", &second);
@@ -192,6 +193,7 @@ fn postgresql_fails_over() {
     second.become_so("it takes writes", SOON, "select pg_is_in_recovery()", "f");
     assert_eq!(second.sql("insert into t values (2)"), "");
     assert_eq!(second.sql("select string_agg(v::text, ',' order by v) from t"), "1,2");
+
     role(agent, "master", &second);
 
     // The dead one returns as a follower, and takes over at once when the leader shuts down cleanly.

@@ -166,6 +166,7 @@ fn resolvers_forward_as_the_page_says() {
         });
     };
     hears("@127.0.0.1 -p 8600 web.service.consul A", "NOERROR", &["A 10.6.0.1"], &agent);
+
     for resolver in &RESOLVERS {
         let program = program(resolver);
         wait("port 53 to be free", SOON, || match machine.run("ss -Hlntu sport = :53") {
@@ -284,6 +285,7 @@ fn bind_finds_names_label_by_label() {
     let mut command = container.command("sh");
     command.args(["-c", r#"exec "$0" -g -u bind"#]).arg(named);
     let _running = Daemon::start(command, &container.dir.0.join("named.log"));
+
     for domain in ["consul", "consul.example.test"] {
         for (name, status, answers) in [
             ("web.service", "NOERROR", &["A 10.6.0.1"][..]),

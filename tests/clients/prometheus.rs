@@ -60,6 +60,7 @@ scrape_configs:
         http = agent.http
     );
     fs::write(dir.join("prometheus.yml"), config).unwrap();
+
     // Targets with the same address and labels would be merged.
     let shop = |id: &str, tags: Value| {
         let address = format!("127.0.0.{}", &id[5..]);
@@ -114,6 +115,7 @@ scrape_configs:
         if health == "critical" { Ok(()) } else { Err(health.to_string()) }
     });
     assert_eq!(agent.put("/v1/agent/service/deregister/shop-1", "").code, 200);
+
     become_so(port, "tagged", &["shop-2"]);
     for id in ["shop-2", "shop-3"] {
         assert_eq!(agent.put(&format!("/v1/agent/service/deregister/{id}"), "").code, 200);

@@ -47,6 +47,7 @@ fn psql_connects_to_another_datacenter() {
         .output()
         .unwrap();
     assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
+
     for (from, to) in [("dc2-server-consul-1.pem", "cert.pem"), ("dc2-server-consul-1-key.pem", "key.pem")] {
         fs::copy(certs.join(from), dir.join(to)).unwrap();
         fs::set_permissions(dir.join(to), fs::Permissions::from_mode(0o600)).unwrap();
@@ -54,6 +55,7 @@ fn psql_connects_to_another_datacenter() {
             std::os::unix::fs::chown(dir.join(to), Some(user), Some(group)).unwrap();
         }
     }
+
     run("initdb", as_user(&initdb, &["-D", "data", "-U", "postgres", "-E", "UTF8", "--locale=C", "-N"]), &dir, SOON);
     // Accepts only TLS connections from other datacenters, and no local ones.
     fs::write(dir.join("data/pg_hba.conf"), "hostssl all all 127.64.0.0/10 trust\n").unwrap();
@@ -78,6 +80,7 @@ fn psql_connects_to_another_datacenter() {
             other => Err(format!("{other:?}")),
         }
     });
+
     // `hostaddr` replaces a resolver that queries the agent; the name is verified.
     let authority = certs.join("consul-agent-ca.pem");
     let target = format!(
@@ -89,6 +92,7 @@ fn psql_connects_to_another_datacenter() {
         "42" => Ok(()),
         text => Err(text.to_owned()),
     });
+
     let seen = sql("select inet_client_addr()");
     assert!(seen.starts_with("127.") && !seen.starts_with("127.0."), "a caller of its own: {seen}");
     assert_eq!(sql("select ssl from pg_stat_ssl where pid = pg_backend_pid()"), "t");
@@ -99,6 +103,7 @@ fn psql_connects_to_another_datacenter() {
         let figures = federation.agent("dc2").get("/v1/agent/metrics?format=prometheus").text();
         figures.contains("causeway_flows_total{").then_some(()).ok_or_else(|| "none yet".to_owned())
     });
+
     let mut session = Command::new(&psql)
         .args([&target, "-XAtq"])
         .stdin(Stdio::piped())
@@ -115,6 +120,7 @@ fn psql_connects_to_another_datacenter() {
             text => Err(text.to_owned()),
         }
     });
+
     for gateway in ["dc1-gateway", "dc2-gateway"] {
         let gateway = federation.node_mut(gateway);
         gateway.kill();

@@ -82,12 +82,14 @@ fn containers_come_and_go() {
             &[Container { id: "a", port: 32_001, tags: &["v1"] }, Container { id: "b", port: 32_002, tags: &[] }],
         );
     }
+
     let flagged = json!({"Name": "marker", "Port": 1}).to_string();
     assert_eq!(agent.put("/v1/agent/service/register", &flagged).code, 200);
     wait("what was registered behind it", SOON, || {
         let found = server.get("/v1/catalog/service/marker?consistent").json()?;
         if found.as_array().is_some_and(|f| !f.is_empty()) { Ok(()) } else { Err("not yet".into()) }
     });
+
     become_so(server, "both still are", &[(32_001, json!(["v1"])), (32_002, json!([]))]);
     let after = server.get("/v1/health/service/shop?consistent").index();
     if subject.consul {
@@ -104,6 +106,7 @@ fn containers_come_and_go() {
         let ports = agent.dig("canary.shop.service.consul.", RecordType::SRV)?.ports();
         if ports == [32_009] { Ok(()) } else { Err(format!("{ports:?}")) }
     });
+
     // Deregistration is idempotent.
     assert_eq!(agent.put("/v1/agent/service/deregister/box:b:80", "").code, 200);
 

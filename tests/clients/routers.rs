@@ -26,12 +26,14 @@ fn fabio_routes_by_tags() {
     let proxy = free_port();
     let ui = free_port();
     let mut command = Command::new(fabio);
+
     // fabio requires this flag to run as root.
     command.arg("-insecure");
     command.arg("-registry.consul.addr").arg(format!("127.0.0.1:{}", agent.http));
     command.arg("-registry.consul.register.addr").arg(format!("127.0.0.1:{ui}"));
     command.arg("-proxy.addr").arg(format!("127.0.0.1:{proxy}")).arg("-ui.addr").arg(format!("127.0.0.1:{ui}"));
     let _running = Daemon::start(command, &subject.federation.dir.0.join("fabio.log"));
+
     // The agent itself is the backend: its response shows that the route works.
     register(agent, "api", agent.http, &["urlprefix-/v1/status", "urlprefix-/shop strip=/shop", "v1"]);
     let becomes = |path: &str, code: u16| {
@@ -67,6 +69,7 @@ fn routes(agent: &Node, index: &mut u64) -> Result<Vec<String>, String> {
         .collect();
     let names: BTreeSet<&str> = passing.iter().filter_map(|check| check["ServiceName"].as_str()).collect();
     let mut routes = Vec::new();
+
     for name in names {
         let instances = agent.get(&format!("/v1/catalog/service/{name}")).json()?;
         for row in instances.as_array().into_iter().flatten() {

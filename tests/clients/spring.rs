@@ -41,6 +41,7 @@ fn an_application_registers_itself_and_follows_its_settings() {
         let ports: Vec<&Value> = found.as_array().into_iter().flatten().map(|row| &row["Service"]["Port"]).collect();
         if ports == [&json!(port)] { Ok(()) } else { Err(found.to_string()) }
     });
+
     let becomes = |path: &str, expected: &str| {
         wait(&format!("{path} to say {expected}"), SOON, || {
             let output = http::request(port, "GET", path, b"").ok()?.text();
@@ -48,6 +49,7 @@ fn an_application_registers_itself_and_follows_its_settings() {
         });
     };
     becomes("/color", "none");
+
     // Including the first change, before which the key did not exist.
     for color in ["red", "blue"] {
         assert_eq!(agent.put("/v1/kv/config/shop/color", color).code, 200);

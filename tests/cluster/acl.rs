@@ -142,6 +142,7 @@ fn who_is_not_known_gets_nothing_and_who_is_gets_what_the_rules_say() {
         node.start();
     }
     let server = federation.node("dc1-server-1");
+
     // Before the bootstrap, a request with a token is refused with the reason.
     let early = "ACL system must be bootstrapped before making any requests that require authorization: ACL not found"
         .to_owned();
@@ -155,6 +156,7 @@ fn who_is_not_known_gets_nothing_and_who_is_gets_what_the_rules_say() {
             }
         });
     }
+
     // Installers may choose the first token.
     let own = "cccccccc-1111-1111-1111-111111111111";
     let root = wait("the bootstrap", SOON, || {
@@ -164,6 +166,7 @@ fn who_is_not_known_gets_nothing_and_who_is_gets_what_the_rules_say() {
         Ok(text(&server.request("PUT", "/v1/acl/bootstrap", "", &body).json()?, "SecretID"))
     });
     assert_eq!(root, own);
+
     // An installer that runs again sends the same secret.
     let [_, again] = [json!({ "BootstrapSecret": own }).to_string(), String::new()].map(|body| {
         let again = server.request("PUT", "/v1/acl/bootstrap", "", &body);
@@ -175,6 +178,7 @@ fn who_is_not_known_gets_nothing_and_who_is_gets_what_the_rules_say() {
         );
         again
     });
+
     // Reset of the bootstrap, with the index in a file whose path is in the log.
     wait("the refusal of the bootstrap", SOON, || {
         match server.log().contains("the file must have the reset index here, at the leader") {
@@ -182,6 +186,7 @@ fn who_is_not_known_gets_nothing_and_who_is_gets_what_the_rules_say() {
             false => Err("not in the log".into()),
         }
     });
+
     let index = again.text().trim_end_matches(')').rsplit(' ').next().unwrap_or_default().to_owned();
     let reset = server.dir.join("data/acl-bootstrap-reset");
     std::fs::write(&reset, index).unwrap();
@@ -197,6 +202,7 @@ fn who_is_not_known_gets_nothing_and_who_is_gets_what_the_rules_say() {
             assert_eq!(status_and_text(&answer), (403, "ACL not found".into()), "{method} {path} at the {role}");
         }
     }
+
     // Requests without a token see nothing, not even that there is something.
     for (path, empty) in [
         ("/v1/catalog/nodes", "[]"),
@@ -209,6 +215,7 @@ fn who_is_not_known_gets_nothing_and_who_is_gets_what_the_rules_say() {
         assert_eq!(status_and_text(&answer), (200, empty.into()), "{path}");
         assert_eq!(answer.header("x-consul-results-filtered-by-acls"), None, "{path}");
     }
+
     for (method, path, permission) in [
         ("GET", "/v1/kv/a", "key:read"),
         ("PUT", "/v1/kv/a", "key:write"),
@@ -220,6 +227,7 @@ fn who_is_not_known_gets_nothing_and_who_is_gets_what_the_rules_say() {
         let refused = server.request(method, path, "", "x");
         assert!(lacks(&refused, permission, "") && refused.text().contains("anonymous token"), "{}", refused.text());
     }
+
     // Other spellings of a path do not bypass the check.
     for path in ["/v1//kv/a", "/v1/KV/a", "/v1/agent/../kv/a", "/v1/%6bv/a", "/v1/kv%2fa", "//v1/kv/a"] {
         let answer = get(server, path, UNKNOWN);
@@ -237,6 +245,7 @@ fn who_is_not_known_gets_nothing_and_who_is_gets_what_the_rules_say() {
             false => Err("not in the log".into()),
         }
     });
+
     let body = json!({ "Token": agents }).to_string();
     assert!(lacks(&agent.request("PUT", "/v1/agent/token/agent", &agents, &body), "agent:write", name));
     wait("the agent's token", SOON, || agent.request("PUT", "/v1/agent/token/agent", &root, &body).ok());
@@ -262,6 +271,7 @@ fn who_is_not_known_gets_nothing_and_who_is_gets_what_the_rules_say() {
     assert!(lacks(&register("db", "d", &web), "service:write", "db"));
     assert_eq!(register("db", "d", &root).code, 200);
     assert!(lacks(&register("web", "d", &web), "service:write", "db"), "another service's ID");
+
     let deregister =
         |id: &str, token: &str| agent.request("PUT", &format!("/v1/agent/service/deregister/{id}"), token, "");
     assert!(lacks(&deregister("d", &web), "service:write", "db"));
@@ -276,6 +286,7 @@ fn who_is_not_known_gets_nothing_and_who_is_gets_what_the_rules_say() {
         let filtered = answer.header("x-consul-results-filtered-by-acls");
         assert_eq!((answer.text().as_str(), filtered), ("[]", Some("true")), "{path}");
     }
+
     let (reader_id, reader) = token(
         server,
         &root,
@@ -314,6 +325,7 @@ fn who_is_not_known_gets_nothing_and_who_is_gets_what_the_rules_say() {
     }
     assert_eq!(get(agent, "/v1/kv/pub/a?raw", &reader).text(), "v");
     assert_eq!(get(server, "/v1/kv/pub/a?raw", &reader).text(), "v");
+
     for node in [agent, server] {
         assert!(lacks(&get(node, "/v1/kv/top/secret", &reader), "key:read", "top/secret"));
         assert!(lacks(&node.request("PUT", "/v1/kv/pub/a", &reader, "w"), "key:write", "pub/a"));
@@ -336,6 +348,7 @@ fn who_is_not_known_gets_nothing_and_who_is_gets_what_the_rules_say() {
     assert_eq!(agent.request("PUT", "/v1/event/fire/other", &reader, "").code, 403);
     assert_eq!(agent.request("PUT", "/v1/event/fire/ok", &reader, "").code, 200);
     assert_eq!(get(agent, "/v1/event/list", &web).text(), "[]");
+
     // Remote execution and the keyring are denied as well.
     assert_eq!(agent.request("PUT", "/v1/event/fire/_rexec", &reader, "{}").code, 403);
     assert_eq!(agent.request("PUT", "/v1/event/fire/_rexec?dc=dc1", &reader, "{}").code, 403);
@@ -350,6 +363,7 @@ fn who_is_not_known_gets_nothing_and_who_is_gets_what_the_rules_say() {
         (reply.code, reply.answers.len())
     };
     assert_eq!(dig("web.service.consul"), (ResponseCode::NXDomain, 0));
+
     let body = json!({ "Token": reader }).to_string();
     agent.request("PUT", "/v1/agent/token/default", &root, &body).ok().unwrap();
     wait("web by DNS", SOON, || match dig("web.service.consul") {
@@ -371,6 +385,7 @@ fn who_is_not_known_gets_nothing_and_who_is_gets_what_the_rules_say() {
     });
     assert_eq!(server.request("DELETE", &format!("/v1/acl/token/{reader_id}"), &root, "").text(), "true");
     assert_eq!(status_and_text(&blocked.join().unwrap()), (403, "ACL not found".into()));
+
     for node in [server, agent] {
         wait("the end of the token", SOON, || match get(node, "/v1/kv/pub/a", &reader) {
             answer if answer.code == 403 => Ok(()),
@@ -479,6 +494,7 @@ fn tokens_hold_in_all_datacenters_but_local_ones_and_unknown_ones_are_refused_wi
     let rules = "key_prefix \"\" { policy = \"write\" }";
     let (_, everywhere) = token(one, &root, "everywhere", rules, &json!({}));
     let (local_id, local) = token(one, &root, "local", rules, &json!({ "Local": true }));
+
     // A global token created at the secondary is created at the primary.
     let (_, there) = token(two, &root, "there", rules, &json!({}));
     let (own_id, own) = token(two, &root, "own", rules, &json!({ "Local": true }));
@@ -490,12 +506,14 @@ fn tokens_hold_in_all_datacenters_but_local_ones_and_unknown_ones_are_refused_wi
         }
         Ok(())
     });
+
     let listed = |node: &Node| get(node, "/v1/acl/tokens", &root).text();
     assert!(listed(one).contains(&local_id) && !listed(two).contains(&local_id), "a local token left its site");
     assert!(listed(two).contains(&own_id) && !listed(one).contains(&own_id), "a local token left its site");
     for (node, secret) in [(two, &local), (one, &own)] {
         assert_eq!(status_and_text(&get(node, "/v1/kv/a", secret)), (403, "ACL not found".into()));
     }
+
     // A local token is not sent to other datacenters either, which would not find it: they see an anonymous call.
     for node in [one, federation.node("dc1-server-1"), federation.node("dc1-gateway")] {
         let anonymous = status_and_text(&get(node, "/v1/kv/a?dc=dc2", ""));
@@ -503,6 +521,7 @@ fn tokens_hold_in_all_datacenters_but_local_ones_and_unknown_ones_are_refused_wi
         assert_eq!(status_and_text(&get(node, "/v1/kv/a?dc=dc2", &local)), anonymous, "at {}", node.name);
         assert_eq!(get(node, "/v1/kv/a?dc=dc2&raw", &everywhere).text(), "1");
     }
+
     let unknown = get(one, "/v1/kv/a?dc=dc2", UNKNOWN);
     assert!(unknown.code == 403 && unknown.text().ends_with("ACL not found"), "{}", unknown.text());
     // `Running` means that the first full replication is complete.
@@ -536,6 +555,7 @@ fn tokens_hold_in_all_datacenters_but_local_ones_and_unknown_ones_are_refused_wi
         (403, "ACL not found".into())
     );
     assert_eq!(get(two, "/v1/kv/a?raw", &everywhere).text(), "1");
+
     two.request("PUT", "/v1/kv/b", &own, "2").ok().unwrap();
     // Without the primary, only local tokens can be created.
     let body = json!({ "Description": "late" }).to_string();

@@ -184,11 +184,13 @@ fn every_endpoint_denies_all_alike_who_have_no_right() {
     let server = federation.node("dc1-server-1");
     let agent = federation.agent("dc1");
     server.request("PUT", &format!("/v1/kv/{KEY}"), &root, "v").ok().unwrap();
+
     // Expires soon; Consul's minimum.
     let began = Instant::now();
     let (_, brief) =
         token(server, &root, "brief", "key_prefix \"\" { policy = \"write\" }", &json!({ "ExpirationTTL": "60s" }));
     assert_eq!(get(agent, &format!("/v1/kv/{KEY}?raw"), &brief).text(), "v", "it holds until then");
+
     // Objects that could be revealed.
     for node in [server, agent] {
         let service = json!({ "Name": "db", "Port": 1, "Token": root, "Check": { "CheckID": "c", "TTL": "90s" } });
@@ -197,6 +199,7 @@ fn every_endpoint_denies_all_alike_who_have_no_right() {
     let query = r#"{"Name":"secret-query","Service":{"Service":"db"}}"#;
     let query = text(&server.request("POST", "/v1/query", &root, query).json().unwrap(), "ID");
     server.request("PUT", "/v1/config", &root, r#"{"Kind":"service-resolver","Name":"db"}"#).ok().unwrap();
+
     // Sessions need a node that the leader has marked as passing.
     let session = wait("a session", SOON, || {
         server.request("PUT", "/v1/session/create", &root, r#"{"Node":"dc1-server-1"}"#).json()
@@ -229,6 +232,7 @@ fn every_endpoint_denies_all_alike_who_have_no_right() {
         }
     };
     all_alike("made up", &|at| format!("9f2b7c1e-0000-4000-8000-{at:012}"));
+
     // Without a token, nothing is changed and nothing revealed.
     let real = |path: &str| path.replace(NO_SESSION, &session).replace(NO_QUERY, &query);
     let mut wrong = Vec::new();
@@ -261,6 +265,7 @@ fn every_endpoint_denies_all_alike_who_have_no_right() {
             }
         }
     }
+
     // A token with read access to everything changes nothing.
     let rules = "acl = \"read\" operator = \"read\" keyring = \"read\"\n".to_owned()
         + &["agent", "event", "key", "node", "query", "service", "session"]
@@ -274,6 +279,7 @@ fn every_endpoint_denies_all_alike_who_have_no_right() {
         (kv, nodes, list("/v1/query"), list("/v1/acl/policies"), list("/v1/agent/services"), list("/v1/session/list"))
     };
     let before = [seen(server), seen(agent)];
+
     for (method, path, body) in endpoints.iter().filter(|(method, ..)| method != "GET") {
         for node in [server, agent] {
             // Existing objects, at their current paths.
@@ -291,6 +297,7 @@ fn every_endpoint_denies_all_alike_who_have_no_right() {
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
     assert_eq!(before, [seen(server), seen(agent)], "a reader changed something");
+
     // Remote execution, by its event or by its keys, is denied as well.
     for name in ["_rexec", "deploy"] {
         assert_eq!(agent.request("PUT", &format!("/v1/event/fire/{name}"), &reader, "{}").code, 403);
@@ -511,6 +518,7 @@ async fn call_with(
     let filtered = response.headers().contains_key(FILTERED);
     let (parts, mut body) = response.into_parts();
     let mut status = tonic::Status::from_header_map(&parts.headers);
+
     // A view is endless; its first event suffices.
     while status.is_none()
         && let Some(Ok(frame)) = body.frame().await

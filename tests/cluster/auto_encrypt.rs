@@ -95,12 +95,14 @@ async fn an_agent_is_given_a_certificate_and_nobody_anything_else() {
     federation.settle();
     registered(&federation);
     let agent = federation.agent("dc1");
+
     // The agent makes no calls before it has a certificate; they would fail without a reason.
     let log = agent.log();
     let refused = log.lines().find(|line| line.contains(" WARN ") && line.contains("may reject our certificate"));
     assert_eq!(refused, None);
     assert_eq!(agent.lookup("web.service.consul.", RecordType::SRV).ports(), [80]);
     assert_eq!(agent.put("/v1/kv/a", "b").code, 200);
+
     let file = stored_certificate(agent);
     assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
     assert!(!agent.log().contains("PRIVATE KEY") && !federation.node("dc1-server-1").log().contains("PRIVATE KEY"));
@@ -124,6 +126,7 @@ async fn an_agent_is_given_a_certificate_and_nobody_anything_else() {
     let nameless = Dialer::new(Some(Material::load(ca(&federation), "consul").unwrap()), "dc1", "consul");
     let refused = leader(&nameless.channel(server, Role::Server)).await.unwrap_err();
     assert_eq!(Reason::of(&refused), Reason::Unreachable, "{refused:?}");
+
     // So are they on the signing endpoint, unless the caller has the gossip key.
     let signing = nameless.signing_channel(server).unwrap();
     let csr = KeyRequest::new(None).unwrap().csr;
@@ -133,6 +136,7 @@ async fn an_agent_is_given_a_certificate_and_nobody_anything_else() {
     };
     let status = refusal(sign, |status| Reason::of(status) == Reason::Denied).await;
     assert_eq!(Reason::of(&status), Reason::Denied, "{status:?}");
+
     for refused in [
         KvClient::new(signing.clone()).get(GetRequest { key: "a".into() }).await.unwrap_err(),
         leader(&signing).await.unwrap_err(),
@@ -148,6 +152,7 @@ async fn an_agent_is_given_a_certificate_and_nobody_anything_else() {
     let vote = refusal(vote, |status| Reason::of(status) == Reason::Denied).await;
     assert_eq!(Reason::of(&vote), Reason::Denied, "{vote:?}");
     assert!(leader(&channel).await.is_ok());
+
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let at = listener.local_addr().unwrap();
     let stands_in = Channel::closed(tonic::Status::ok("not reached"));
@@ -164,6 +169,7 @@ async fn an_agent_is_given_a_certificate_and_nobody_anything_else() {
             refusal(async || leader(&channel).await, |status| status.message().contains("UnknownIssuer")).await;
         assert!(refused.message().contains("UnknownIssuer"), "{refused:?}");
     }
+
     standing.abort();
     let dir = causeway_testkit::harness::Dir::new("auto-encrypt-server");
     let mut config = federation.node("dc1-server-2").config();
@@ -186,6 +192,7 @@ async fn an_agent_is_given_a_certificate_and_nobody_anything_else() {
         if fs::read(&file).unwrap() == before { Err(format!("{answer_count} answers")) } else { Ok(()) }
     });
     println!("{answer_count} answers until the certificate was renewed");
+
     // After a restart it uses the stored certificate.
     let agent = federation.node_mut("dc1-agent");
     agent.terminate();

@@ -102,6 +102,7 @@ fn commands_say(real: Option<PathBuf>) {
         (vec!["version"], 0, "Consul v1.8.7"),
         (vec!["no-such-command"], 127, ""),
     ];
+
     // Rows whose output must match Consul's. The others contain versions or texts of our own.
     let alike = |args: &[&str]| {
         !matches!(args, ["version" | "info" | "no-such-command", ..] | ["join", "127.0.0.1:1"])
@@ -113,6 +114,7 @@ fn commands_say(real: Option<PathBuf>) {
             && args != ["members", "-wan"]
     };
     let mut wrong = Vec::new();
+
     for (args, code, excerpt) in &rows {
         let output = run(&ours, http, args);
         let all = format!("{}{}", output.out, output.err);
@@ -132,6 +134,7 @@ fn commands_say(real: Option<PathBuf>) {
             }
         }
     }
+
     // Consul has no such command.
     for (kind, code, excerpt) in [("-kind=key", 0, "removed   key a/b\n"), ("-kind=value", 1, "unknown kind \"value\"")]
     {
@@ -140,6 +143,7 @@ fn commands_say(real: Option<PathBuf>) {
             wrong.push(format!("changes {kind}: {output:?}"));
         }
     }
+
     for list in [&["catalog", "nodes", "-changes"][..], &["catalog", "services", "-tags", "-changes"]] {
         let output = run(&ours, http, list);
         let mut rows = output.out.lines().skip(usize::from(list[1] == "nodes")).peekable();
@@ -147,6 +151,7 @@ fn commands_say(real: Option<PathBuf>) {
             wrong.push(format!("{list:?}: {output:?}"));
         }
     }
+
     // Its name sorts first and its distance is unknown. All other nodes are on this machine, equally near.
     let far = r#"{"Node": "a-far", "Address": "192.0.2.1"}"#;
     causeway_testkit::harness::wait("a node to be registered", SOON, || {
@@ -157,6 +162,7 @@ fn commands_say(real: Option<PathBuf>) {
         let first = output.out.lines().nth(1).unwrap_or("a-far ");
         if output.code != 0 || first.starts_with("a-far ") { Err(format!("{output:?}")) } else { Ok(()) }
     });
+
     // Last, since the agent then ends.
     let output = run(&ours, http, &["leave"]);
     if (output.code, output.out.as_str()) != (0, "Graceful leave complete\n") {
@@ -170,6 +176,7 @@ fn commands_say(real: Option<PathBuf>) {
             None => Err("still running".to_owned()),
         }
     });
+
     let output = run(&ours, http, &["members"]);
     if output.code != 1 || !output.err.contains("Error retrieving members") {
         wrong.push(format!("members of nobody: {output:?}"));
@@ -185,6 +192,7 @@ fn links_that_are_refused_at_first_are_followed() {
     std::os::unix::fs::symlink(causeway(), dir.0.join("causeway")).unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let addr = listener.local_addr().unwrap();
+
     // Ends with the test process.
     std::thread::spawn(move || {
         let mut links = 0;

@@ -39,6 +39,7 @@ fn is_a_member(name: &str, consul: Option<&str>) {
         Some(binary) => other.start_consul(binary, "warn"),
         None => other.start(),
     }
+
     federation.nodes.iter_mut().filter(|node| node.child.is_none()).for_each(Node::start);
 
     let theirs = federation.node("dc2-server-1");
@@ -51,6 +52,7 @@ fn is_a_member(name: &str, consul: Option<&str>) {
     put(theirs, "/v1/kv/app/x", "1");
     let query = r#"{"Name": "nearest", "Service": {"Service": "web"}}"#;
     wait("a prepared query", SOON, || http::request(theirs.http, "POST", "/v1/query", query.as_bytes()).ok());
+
     put(ours, "/v1/agent/service/register", r#"{"Name": "db", "Port": 5432}"#);
 
     // DNS here follows the service's health there.

@@ -216,6 +216,7 @@ fn consuls_command_line_says_the_same_of_both_agents() {
             wrong.push(format!("{row}\n  its agent {a:?}\n  our agent {b:?}"));
         }
     }
+
     on_theirs.clear();
     on_ours.clear();
     for (row, compare) in ROWS {

@@ -44,6 +44,7 @@ fn dig(node: &Node, name: &str, from: &str, subnet: Option<(&str, u8)>) -> (Vec<
         edns.options_mut().insert(EdnsOption::Subnet(ClientSubnet::new(address, bits, 0)));
         message.edns = Some(edns);
     }
+
     let socket = UdpSocket::bind((from, 0)).unwrap();
     socket.set_read_timeout(Some(SOON)).unwrap();
     let mut buffer = [0; 4096];
@@ -98,6 +99,7 @@ fn what_is_near_comes_first() {
         }
         Ok(())
     });
+
     for node in &own {
         let this = node.get("/v1/agent/self").json().unwrap();
         assert!(measured(&this["Coord"]), "{}", this["Coord"]);
@@ -147,6 +149,7 @@ fn what_is_near_comes_first() {
         let answer = harness::http::request(agent.http, "POST", "/v1/query", query.to_string().as_bytes());
         assert_eq!(answer.code, 200, "{}", answer.text());
     }
+
     let execute = |query: &str| nodes(agent, &format!("/v1/query/{query}"));
     for _ in 0..5 {
         assert_eq!(execute("q-x2/execute"), ["x2", "x4", "x1", "x3"]);
@@ -184,10 +187,12 @@ fn what_is_near_comes_first() {
         let measured = ms.is_some_and(|ms| ms > 0.025 && ms < 100.0);
         if code == Some(0) && measured && text.contains("(using WAN coordinates)") { Ok(()) } else { Err(text) }
     });
+
     let datacenters = agent.get("/v1/coordinate/datacenters").json().unwrap();
     let shown: Vec<_> = list(&datacenters).iter().map(|s| (s["Datacenter"].clone(), s["AreaID"].clone())).collect();
     assert_eq!(shown, [(json!("dc1"), json!("wan")), (json!("dc2"), json!("wan"))]);
     assert_eq!(agent.cli_line("rtt -wan x1 x2").0, Some(1));
+
     // Coordinates of another datacenter can be read.
     let theirs = agent.get("/v1/coordinate/nodes?dc=dc2").json().unwrap();
     assert!(list(&theirs).iter().all(|c| c["Node"].as_str().unwrap().starts_with("dc2-")), "{theirs}");
@@ -202,6 +207,7 @@ fn what_is_near_comes_first() {
         let found: Vec<_> = coordinates(agent)?.into_iter().filter(|c| c["Node"] == "x2").collect();
         if found == before { Ok(()) } else { Err(format!("{found:?}")) }
     });
+
     // Deregistering a node deletes its coordinate.
     agent.put("/v1/catalog/deregister", r#"{"Node":"x2"}"#).ok().unwrap();
     assert_eq!(agent.get("/v1/coordinate/node/x2").code, 404);

@@ -34,6 +34,7 @@ impl Dev {
             .spawn()
             .unwrap();
         let (sender, lines) = mpsc::channel();
+
         for stream in [
             Box::new(child.stdout.take().unwrap()) as Box<dyn std::io::Read + Send>,
             Box::new(child.stderr.take().unwrap()),
@@ -87,6 +88,7 @@ fn dev_starts_answers_ends_and_finds_its_state_again() {
     }
     let dig = dev.expect("dig @127.0.0.1");
     assert!(dig.contains(&format!("-p {dns_port} web.service.dc2.consul SRV")), "{dig}");
+
     for (dc, port) in [("dc1", dns_port), ("dc2", dns_port + 1)] {
         for target in ["dc1", "dc2"] {
             wait(&format!("web of {target} from {dc}"), SOON, || {
@@ -95,6 +97,7 @@ fn dev_starts_answers_ends_and_finds_its_state_again() {
             });
         }
     }
+
     // The printed example: a service of the other datacenter, through the gateways.
     let line = dev.expect("by way of the gateways");
     let port = line.split("+short):").nth(1).and_then(|rest| rest.split(' ').next()).unwrap();
@@ -111,6 +114,7 @@ fn dev_starts_answers_ends_and_finds_its_state_again() {
     let mut page = String::new();
     stream.read_to_string(&mut page).unwrap();
     assert!(page.ends_with("of dc2\n"), "{page}");
+
     // The printed examples for encrypted DNS, if kdig is installed.
     let line = dev.expect("  kdig");
     let port =
@@ -124,16 +128,19 @@ fn dev_starts_answers_ends_and_finds_its_state_again() {
             assert!(String::from_utf8_lossy(&output.stdout).starts_with("127.0.0."), "{transport}: {output:?}");
         }
     }
+
     let line = dev.expect("  curl --doh-insecure");
     if let Ok(output) = Command::new("curl").args(line.split_whitespace().skip(1)).output() {
         assert!(output.stdout.ends_with(b"of dc2\n"), "{line}: {output:?}");
     }
+
     // The printed commands need no `causeway` on the PATH.
     let line = dev.expect(" kv put ");
     let output = Command::new("/bin/sh").args(["-c", &line]).env("PATH", "/nonexist").output().unwrap();
     assert!(output.status.success(), "{line}: {output:?}");
     assert_eq!(http::request(http_port, "GET", "/v1/kv/greeting?dc=dc2&raw", b"").text(), "hello");
     assert_eq!(http::request(http_port, "PUT", "/v1/kv/kept?dc=dc2", b"yes").text(), "true");
+
     http::request(http_port + 1, "PUT", "/v1/agent/service/maintenance/web-1?enable=true&reason=test", b"")
         .ok()
         .unwrap();

@@ -83,6 +83,7 @@ fn idle_connections_keep_nobody_from_being_answered() {
         if open < 40 { Ok(()) } else { Err(format!("{open} are open")) }
     });
     assert!(!closed(&mut idle[399]), "the youngest stays");
+
     let metrics = node.get("/v1/agent/metrics?format=prometheus").text();
     assert!(metrics.contains("causeway_dns_tcp_closed_for_others_total"), "{metrics}");
     // An incomplete query times out early; a connection without one has its 600 s.
@@ -90,6 +91,7 @@ fn idle_connections_keep_nobody_from_being_answered() {
         if closed(&mut idle[398]) { Ok(()) } else { Err("open".into()) }
     });
     assert!(!closed(&mut idle[399]));
+
     // The connection still works, also for a query in two chunks.
     let query = question(399);
     idle[399].write_all(&query[..9]).unwrap();

@@ -61,6 +61,7 @@ fn events_are_heard_where_they_are_fired() {
     let fired = fire(here, "far?dc=dc2", "");
     assert_eq!(fired["Payload"], Value::Null);
     println!("heard by all of dc2 within {:?}", all_hear(of(&federation, "dc2"), "far", &fired["ID"]));
+
     // An event back to dc1 as a fence: once it has arrived, so would the others have.
     let last = fire(there, "last?dc=dc1", "x");
     all_hear(of(&federation, "dc1"), "last", &last["ID"]);
@@ -99,6 +100,7 @@ fn events_are_heard_where_they_are_fired() {
     let names: Vec<Value> = woken.json().unwrap().as_array().unwrap().iter().map(|e| e["ID"].clone()).collect();
     assert_eq!(names, [id, next["ID"].clone()]);
     assert_ne!(woken.index(), list.index());
+
     let idle = here.get(&format!("/v1/event/list?name=deploy&index={}&wait=10ms", woken.index()));
     assert_eq!(idle.index(), woken.index());
     assert_eq!(here.get("/v1/event/list?name=nothing").index(), 1);
@@ -110,6 +112,7 @@ fn events_are_heard_where_they_are_fired() {
     assert_eq!((refused.code, refused.text().as_str()), (500, text));
     let refused = here.put("/v1/event/fire/long?dc=dc2", &long);
     assert_eq!((refused.code, refused.text()), (500, format!("rpc error making call: {text}")));
+
     let refused = here.put("/v1/event/fire/x?dc=dc9", "");
     assert_eq!((refused.code, refused.text().as_str()), (500, "No path to datacenter"));
 
@@ -118,6 +121,7 @@ fn events_are_heard_where_they_are_fired() {
     let typed = out.trim().strip_prefix("Event ID: ").unwrap_or_else(|| panic!("{code:?} {out}"));
     all_hear(std::iter::once(there), "typed", &json!(typed));
     assert_eq!(received_events(there, "typed")[0]["Payload"], "YnkgaGFuZA==");
+
     // As in Consul: the error, then the help.
     let (code, out) = here.cli(&["event", "x"]);
     let help = out.strip_prefix("Event name must be specified\n\n").unwrap_or_else(|| panic!("{out}"));
@@ -135,6 +139,7 @@ fn events_are_heard_where_they_are_fired() {
     export(json!([{"to": "dc1", "services": ["*"], "kv": ["*"], "operations": ["read"]}]));
     let denied = here.put("/v1/event/fire/denied?dc=dc2", "");
     assert!(denied.code == 403 && denied.text().contains("Permission denied"), "{} {}", denied.code, denied.text());
+
     export(json!([{"to": "dc1", "services": ["*"], "operations": ["write"], "methods": ["event"]}]));
     let granted = fire(here, "granted?dc=dc2", "");
     all_hear(of(&federation, "dc2"), "granted", &granted["ID"]);

@@ -75,6 +75,7 @@ fn a_datacenter_sees_what_is_exported_to_it_and_no_more() {
             if reply.code == ResponseCode::NXDomain { Ok(()) } else { Err(format!("{reply:?}")) }
         });
     }
+
     println!("views lost their rights within {:?} of the reload", began.elapsed());
     wait("the view of what is exported", SOON, || match ports(child, "web.service.dc1.consul.")? {
         found if found == [81] => Ok(()),
@@ -111,6 +112,7 @@ fn a_datacenter_sees_what_is_exported_to_it_and_no_more() {
     assert_eq!(all("/v1/catalog/service/db?dc=dc1"), json!([]));
     assert_eq!(all("/v1/health/service/web?dc=dc1").as_array().map(Vec::len), Some(1));
     assert_eq!(all("/v1/catalog/services?dc=dc1"), json!({"web": []}));
+
     let nodes = all("/v1/catalog/nodes?dc=dc1");
     assert_eq!((nodes.as_array().map(Vec::len), nodes[0]["Node"].as_str()), (Some(1), Some("dc1-agent")));
     let states = all("/v1/health/state/any?dc=dc1");
@@ -119,6 +121,7 @@ fn a_datacenter_sees_what_is_exported_to_it_and_no_more() {
         "{states}"
     );
     assert_eq!(child.get("/v1/kv/shared/a?raw&dc=dc1").text(), "1");
+
     for path in ["/v1/kv/secret?dc=dc1", "/v1/kv/nothing?dc=dc1", "/v1/kv/?recurse&dc=dc1", "/v1/session/list?dc=dc1"] {
         let denied = child.get(path);
         assert_eq!(denied.code, 403, "{path}: {}", denied.text());
@@ -129,6 +132,7 @@ fn a_datacenter_sees_what_is_exported_to_it_and_no_more() {
     }
     let txn = r#"[{"KV":{"Verb":"set","Key":"shared/a","Value":"eA=="}}]"#;
     assert_eq!(child.put("/v1/txn?dc=dc1", txn).code, 403);
+
     let register = r#"{"Node":"x","Address":"10.0.0.9","Service":{"Service":"web"}}"#;
     assert_eq!(child.put("/v1/catalog/register?dc=dc1", register).code, 403);
     assert_eq!(child.put("/v1/session/create?dc=dc1", r#"{"Node":"dc1-agent"}"#).code, 403);
@@ -139,6 +143,7 @@ fn a_datacenter_sees_what_is_exported_to_it_and_no_more() {
     assert_eq!(hub.get("/v1/health/service/web?dc=dc3").json().unwrap().as_array().map(Vec::len), Some(1));
     assert_eq!(all("/v1/health/service/web?dc=dc3"), json!([]));
     assert_eq!(child.get("/v1/kv/x?dc=dc3").code, 403);
+
     // A prepared query executed by the hub does not bypass this: dc3 checks the original caller.
     let query = r#"{"Name":"far","Service":{"Service":"nowhere","Failover":{"Datacenters":["dc3"]}}}"#;
     causeway_testkit::harness::http::request(hub.http, "POST", "/v1/query", query.as_bytes()).json().unwrap();
@@ -170,6 +175,7 @@ fn a_datacenter_sees_what_is_exported_to_it_and_no_more() {
     });
     assert_eq!(child.put("/v1/kv/shared/a?dc=dc1", "3").text(), "true");
     assert_eq!(child.put("/v1/kv/secret?dc=dc1", "3").code, 403);
+
     let granted = child.get("/v1/internal/exports?dc=dc1").json().unwrap();
     assert_eq!((&granted["Datacenter"], &granted["Rules"][0]["KV"]), (&json!("dc1"), &json!(["shared/"])));
     assert_eq!(other.get("/v1/internal/exports?dc=dc1").json().unwrap()["Rules"], json!([]), "only what concerns it");
@@ -188,6 +194,7 @@ fn a_datacenter_sees_what_is_exported_to_it_and_no_more() {
         requests.into_iter().map(|thread| thread.join().unwrap()).map(|a| (a.code, a.text())).collect::<Vec<_>>()
     };
     let done = |answers: &[(u16, String)]| answers.iter().filter(|(code, _)| *code == 200).count();
+
     // Background calls of dc3 count as well, so a whole burst may be refused.
     let answers = wait("a call of dc3 to be let through", SOON, || {
         let begun = Instant::now();
@@ -239,6 +246,7 @@ fn ruling_is_refused_to_other_datacenters() {
         let answer = causeway_testkit::harness::http::request(one.http, method, path, body.as_bytes());
         (answer.code, answer.text())
     };
+
     for (method, path, body) in [
         ("DELETE", remove.as_str(), ""),
         ("PUT", "/v1/operator/autopilot/configuration?dc=dc2", autopilot),
@@ -248,6 +256,7 @@ fn ruling_is_refused_to_other_datacenters() {
         let (code, text) = send(method, path, body);
         assert!(code == 403 && text.contains("Permission denied"), "{method} {path}: {code} {text}");
     }
+
     let own = one.get("/v1/snapshot").ok().unwrap().body;
     let refused = causeway_testkit::harness::http::request(one.http, "PUT", "/v1/snapshot?dc=dc2", &own);
     assert!(refused.code == 403 && refused.text().contains("Permission denied"), "{} {}", refused.code, refused.text());
@@ -263,6 +272,7 @@ fn ruling_is_refused_to_other_datacenters() {
         Some(1) => Ok(()),
         other => Err(format!("{other:?}")),
     });
+
     // The export allows reading only, so keys are still installed in the own datacenter alone.
     wait("its own key again", SOON, || install(one).ok());
     assert_eq!(send("GET", "/v1/snapshot?dc=dc2", "").0, 403);

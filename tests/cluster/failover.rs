@@ -32,6 +32,7 @@ fn a_prepared_query_goes_to_the_other_datacenter() {
     });
     assert_eq!((&found["Datacenter"], &found["Failovers"]), (&json!("dc2"), &json!(1)), "{found}");
     assert_eq!(found["Nodes"][0]["Node"]["Datacenter"], "dc2");
+
     // Each execution asks dc2, and skips it if it takes longer than two seconds.
     for (agent, path) in [(here, format!("/v1/query/{id}/execute")), (there, "/v1/query/geo/execute?dc=dc1".into())] {
         wait(&path, SOON, || match agent.get(&path).json()? {
@@ -39,6 +40,7 @@ fn a_prepared_query_goes_to_the_other_datacenter() {
             found => Err(found.to_string()),
         });
     }
+
     answers(here, "geo.query.consul.", &[81]);
     // The query does not exist in the other datacenter.
     assert_eq!(there.get("/v1/query/geo/execute").code, 404);
@@ -49,6 +51,7 @@ fn a_prepared_query_goes_to_the_other_datacenter() {
         let found = here.get("/v1/query/geo/execute").json()?;
         if found["Datacenter"] == "dc1" && found["Failovers"] == 0 { Ok(()) } else { Err(found.to_string()) }
     });
+
     here.put("/v1/agent/service/deregister/web", "").ok().unwrap();
     assert_eq!(here.lookup("none.query.consul.", RecordType::A).code, ResponseCode::NXDomain);
     answers(here, "geo.query.consul.", &[81]);
@@ -112,12 +115,14 @@ fn plain_names_fall_over_and_come_back() {
     std::fs::write(&file, text).unwrap();
     let written = there.try_cli(&["config", "write", file.to_str().unwrap()]);
     assert_eq!(written, (true, "Config entry written: service-resolver/web\n".to_owned()));
+
     for agent in [here, there] {
         wait("the definition at both sites", SOON, || {
             let entry = agent.get("/v1/config/service-resolver/web").json()?;
             if entry["Failover"] == json!({"*": {"Nearest": true}}) { Ok(()) } else { Err(entry.to_string()) }
         });
     }
+
     // The age refers to a complete copy; single entries can be read slightly earlier.
     let copy = wait("the age of the copy", SOON, || match there.get("/v1/config/service-resolver").ok()? {
         copy if copy.header("x-causeway-replication-age-ms").is_some() => Ok(copy),
@@ -135,6 +140,7 @@ fn plain_names_fall_over_and_come_back() {
             }
         });
     }
+
     answers(here, "web.service.consul.", &[81]);
     // A blocking client is told of the failover, and never of an empty list: dc2 has an instance all the time.
     let mut index = here.get("/v1/health/service/web?passing").index();
@@ -158,6 +164,7 @@ fn plain_names_fall_over_and_come_back() {
     let (nodes, datacenter) = blocked.join().unwrap();
     assert_eq!((&nodes[0]["Service"]["Port"], datacenter.as_deref()), (&json!(82), Some("dc2")), "{nodes}");
     assert_eq!(nodes[0]["Node"]["Datacenter"], "dc2");
+
     for name in ["_web._tcp.service.consul.", "v1.web.service.consul.", "web.service.any.consul."] {
         answers(here, name, &[82]);
     }
@@ -165,6 +172,7 @@ fn plain_names_fall_over_and_come_back() {
     assert_eq!(txt.answers[0].to_string(), "datacenter=dc2");
     let srv = here.lookup("web.service.consul.", RecordType::SRV);
     assert!(srv.answers[0].to_string().contains(".addr.dc2.consul."), "{srv:?}");
+
     for query in ["", "?passing", "?cached&passing", "?dc=any&passing", "?stale&tag=v1", "?consistent"] {
         let answer = here.get(&format!("/v1/health/service/web{query}"));
         let from = answer.header("x-causeway-datacenter").map(str::to_owned);
@@ -174,6 +182,7 @@ fn plain_names_fall_over_and_come_back() {
             "{query}"
         );
     }
+
     // Requests that name a datacenter do not fail over. A service that exists nowhere is NXDOMAIN.
     assert_eq!(here.lookup("web.service.dc1.consul.", RecordType::A).code, ResponseCode::NXDomain);
     assert_eq!(here.get("/v1/health/service/web?dc=dc1&passing").json().unwrap(), json!([]));
@@ -203,6 +212,7 @@ fn plain_names_fall_over_and_come_back() {
         let text = refused.text();
         if refused.code == 500 && text.contains("primary datacenter \"dc1\"") { Ok(()) } else { Err(text) }
     });
+
     let listing = there.try_cli(&["config", "list", "-kind", "service-resolver"]);
     assert_eq!(listing, (true, "web\n".to_owned()));
     // The local instance fails while the other datacenter is unreachable: its last known instances are used.
@@ -233,6 +243,7 @@ fn a_datacenter_that_is_cut_off_is_left_and_taken_up_again() {
     std::fs::write(&file, definition.to_string()).unwrap();
     let written = here.try_cli(&["config", "write", file.to_str().unwrap()]);
     assert!(written.0, "{written:?}");
+
     answers(here, "web.service.consul.", &[82]);
     cables[0].blackout(true);
     answers(here, "web.service.consul.", &[83]);
@@ -275,6 +286,7 @@ fn only_imported_datacenters_answer_for_a_service() {
     let query = r#"{"Name":"geo","Service":{"Service":"web","Failover":{"NearestN":2}}}"#;
     http::request(here.http, "POST", "/v1/query", query.as_bytes()).ok().unwrap();
     answers(here, "web.service.dc2.consul.", &[82]);
+
     // The agent receives all entries together: once it uses this one, it would fail over for `web` as well.
     here.put("/v1/config", &entry.replace("web", "marker")).ok().unwrap();
     here.put("/v1/agent/service/register", r#"{"Name":"marker"}"#).ok().unwrap();
@@ -282,6 +294,7 @@ fn only_imported_datacenters_answer_for_a_service() {
         let found = here.get("/v1/health/service/marker");
         found.header("x-causeway-datacenter").map(drop).ok_or_else(|| found.text())
     });
+
     let names = ["web.service.consul.", "web.service.any.consul.", "geo.query.consul."];
     for name in names {
         let reply = here.dig(name, RecordType::SRV).unwrap();

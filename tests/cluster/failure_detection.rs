@@ -44,6 +44,7 @@ fn none_is_taken_for_dead_and_a_death_is_known_by_all_and_out_of_dns() {
         node.write_config(&config);
         federation.nodes.push(node);
     }
+
     federation.nodes.iter_mut().for_each(|node| node.launch("info"));
     for node in &federation.nodes {
         wait(&format!("{} to see all", node.name), SOON, || {
@@ -52,6 +53,7 @@ fn none_is_taken_for_dead_and_a_death_is_known_by_all_and_out_of_dns() {
             if alive == NODES { Ok(()) } else { Err(format!("{alive} of {NODES}")) }
         });
     }
+
     let dns = |federation: &Federation, n: usize| {
         let answer = federation.node("dc1-server-1").dig(&format!("of-{n}.service.consul."), RecordType::SRV)?;
         Ok::<_, String>(answer.ports() == [1000 + n as u16])
@@ -74,6 +76,7 @@ fn none_is_taken_for_dead_and_a_death_is_known_by_all_and_out_of_dns() {
         reports = wrong.len().max(reports);
         harness::beat(Instant::now() + Duration::from_secs(1));
     }
+
     println!("{NODES} agents for {length:?}: {} words about deaths, and none died", reports - before);
     assert_eq!(reports, before, "who lived was taken for dead");
 
@@ -95,6 +98,7 @@ fn none_is_taken_for_dead_and_a_death_is_known_by_all_and_out_of_dns() {
             }
         });
     }
+
     // Control: the log lines that were not there above.
     wait("the failures in the logs", SOON, || match accused(&federation).len() {
         n if n > reports => Ok(()),

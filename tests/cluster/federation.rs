@@ -107,6 +107,7 @@ fn answers_across_datacenters_follow_health() {
         let found = dc1.get("/v1/health/service/web?dc=dc2&passing").json()?.as_array().map_or(0, Vec::len);
         if found == 1 { Ok(()) } else { Err(format!("{found} instances")) }
     });
+
     one.healthy.store(true, Ordering::Relaxed);
     wait_ports("it to come back", dc1, "web.service.dc2.consul.", &[one.port, two.port], SOON);
 
@@ -213,12 +214,14 @@ fn a_datacenter_whose_only_gateway_restarts_is_unreachable_and_not_gone() {
         config.as_object_mut().unwrap().remove("leave_on_terminate");
         node.write_config(&config);
     }
+
     federation.nodes.iter_mut().for_each(Node::start);
     federation.settle();
     let backend = Backend::start();
     backend.register(federation.agent("dc2"), "web-1", "web");
     let name = "web.service.dc2.consul.";
     wait_ports("the service", federation.agent("dc1"), name, &[backend.port], SOON);
+
     let becomes = |federation: &Federation, state: &str, gateways: usize| {
         wait(&format!("dc2 to be {state} with {gateways} gateways"), SOON, || {
             match seen(federation, "dc1-gateway", "dc2")? {
@@ -235,6 +238,7 @@ fn a_datacenter_whose_only_gateway_restarts_is_unreachable_and_not_gone() {
         let read = federation.agent("dc1").get("/v1/kv/there?dc=dc2");
         if read.text().contains("Remote DC has no server currently reachable") { Ok(()) } else { Err(read.text()) }
     });
+
     federation.node_mut("dc2-gateway").start();
     becomes(&federation, "linked", 1);
 
@@ -285,6 +289,7 @@ fn the_record_of_a_gateway_that_is_gone_is_removed() {
     };
     let (done, output) = remove(&federation, "dc1-gateway-2");
     assert!(!done && output.contains("the gateway dc1-gateway-2 is alive: stop it first"), "{output}");
+
     let unknown = federation.node("dc1-gateway").put("/v1/federation/gateway/remove/dc1-gateway-3", "");
     assert_eq!((unknown.code, unknown.text().contains("gateway dc1-gateway-3")), (404, true), "{}", unknown.text());
 
@@ -352,6 +357,7 @@ fn no_acknowledged_write_is_lost() {
     progress("writes after all servers were killed", 50);
     stop.store(true, Ordering::Relaxed);
     let mut total = 0;
+
     for writer in writers {
         let (w, done) = writer.join().unwrap();
         let stored = wait("all keys of a writer", SOON, || {

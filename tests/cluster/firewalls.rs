@@ -124,6 +124,7 @@ fn an_outbound_only_datacenter_joins_and_stays_linked() {
         if nodes.as_array().is_some_and(|n| n.len() == 3) { Ok(()) } else { Err(nodes.to_string()) }
     });
     wait("a write", SOON, || federation.agent("dc1").put("/v1/kv/load", "there").ok().map(|_| ()));
+
     federation.node("dc1-gateway").serves("");
 
     let addr = format!("-http-addr=127.0.0.1:{}", federation.node("dc1-gateway").http);
@@ -133,6 +134,7 @@ fn an_outbound_only_datacenter_joins_and_stays_linked() {
     let out = dir.join("joined");
     let joined = run_cli(&["federation", "join", &token, &format!("-out={}", out.display())]);
     assert!(joined.status.success(), "{}", printed(&joined));
+
     let again = run_cli(&["federation", "join", &token, &format!("-out={}", dir.join("again").display())]);
     assert!(!again.status.success() && printed(&again).contains("the token was used"), "{}", printed(&again));
 
@@ -143,6 +145,7 @@ fn an_outbound_only_datacenter_joins_and_stays_linked() {
     let alone = json!({"server": true, "bootstrap_expect": 1, "limits": limits});
     server.start_joined(&out.join("server/server.json"), serf, &alone);
     wait("dc2 to have a leader", SOON, || federation.node("dc2-server-1").put("/v1/kv/load", "there").ok().map(|_| ()));
+
     let gateway = federation.node_mut("dc2-gateway");
     let only_out = json!({"gateway": {"lan_port": gateway.lan, "listen": "none"}, "limits": limits});
     gateway.start_joined(&out.join("gateway.json"), serf, &only_out);
@@ -154,6 +157,7 @@ fn an_outbound_only_datacenter_joins_and_stays_linked() {
     };
     wait("dc2 to be asked", SOON, || answers(here, "dc2"));
     wait("dc2 to ask", SOON, || answers(there, "dc1"));
+
     for (node, name) in [(here, "dc2-server-1.node.dc2.consul."), (there, "dc1-agent.node.dc1.consul.")] {
         wait("DNS of the other site", SOON, || match node.dig(name, RecordType::A)?.answers.len() {
             1 => Ok(()),
@@ -179,6 +183,7 @@ fn an_outbound_only_datacenter_joins_and_stays_linked() {
             if more == 0 { Ok(()) } else { Err(format!("{more} connections were begun")) }
         });
     }
+
     load.unharmed("rebinding, three times");
 
     let load = Load::start(&both, every);
@@ -196,6 +201,7 @@ fn an_outbound_only_datacenter_joins_and_stays_linked() {
         p if p == "tcp" => Ok(()),
         p => Err(p),
     });
+
     load.goes_on_for(Duration::from_millis(500));
     load.unharmed("UDP dies in mid-session");
     wan.block_udp(false);
@@ -246,12 +252,14 @@ fn datacenters_link_without_udp_and_refuse_impostors() {
             if answer.text() == "there" { Ok(()) } else { Err(format!("{} {}", answer.code, answer.text())) }
         });
     }
+
     for (gateway, to) in [("dc2-gateway", "dc1"), ("dc1-gateway", "dc2")] {
         wait("TCP to be shown", SOON, || match path(federation.node(gateway), to) {
             p if p == "tcp" => Ok(()),
             p => Err(p),
         });
     }
+
     wan.block_udp(false);
 
     // `liar` has the certificate of dc2 and claims to be dc3; `stranger` has one of another authority and claims to be dc2.
@@ -315,6 +323,7 @@ fn one_of_two_gateways_killed_fails_no_read() {
         // dc2 learns of the second gateway from the first.
         if other.tcp_connections() > 0 && wan.tcp_connections() > 0 { Ok(()) } else { Err("not yet".into()) }
     });
+
     let there = federation.agent("dc2").http;
     wait("an answer", SOON, || match http::request(there, "GET", "/v1/kv/load?raw&dc=dc1", b"").text() {
         t if t == "there" => Ok(()),

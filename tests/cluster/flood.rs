@@ -126,6 +126,7 @@ fn questions_in_others_names_bring_them_next_to_nothing() {
         assert!(answer.metadata.truncation && answer.answers.is_empty() == (times == 1), "{answer:?}");
         assert!(len <= request.to_vec().unwrap().len() * times, "{len} bytes");
     }
+
     let (small, _) = query(&one, &question("one.node.consul.", RecordType::A, None));
     assert_eq!((small.answers.len(), small.metadata.truncation), (1, false));
     let mut tcp = from(Ipv4Addr::new(127, 0, 3, 1), target.node.dns).unwrap();
@@ -145,6 +146,7 @@ fn questions_in_others_names_bring_them_next_to_nothing() {
         other => panic!("no cookie: {other:?} {first:?}"),
     };
     assert_eq!((cookie.len(), &cookie[..8]), (24, &[3; 8][..]));
+
     let known = question("web.service.consul.", RecordType::SRV, Some(&cookie));
     let (answer, len) = query(&one, &known);
     assert!(answer.answers.len() > 5 && len <= 1232, "{} answers, {len} bytes", answer.answers.len());
@@ -164,6 +166,7 @@ fn questions_in_others_names_bring_them_next_to_nothing() {
         let limited = metric(&target, "causeway_dns_udp_limited_total");
         if limited > 1000.0 { Ok(()) } else { Err(format!("{limited} of {flood:?}")) }
     });
+
     // The server's socket buffer may still be full and drop queries.
     let proven = wait("an answer for who shows a cookie while its network is flooded", SOON, || {
         let again = victim(&target, 1);

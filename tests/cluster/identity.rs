@@ -54,6 +54,7 @@ fn a_name_has_one_owner() {
         let expected = format!("node name dc1-agent is already used by 127.0.0.1:{port}");
         if log.contains(&expected) { Ok(()) } else { Err(log.lines().last().unwrap_or_default().to_owned()) }
     });
+
     sees(server, "dc1-agent", Some((port, 1)));
     sees(owner, "dc1-agent", Some((port, 1)));
     sees(owner, "dc1-server-1", Some((server.serf.into(), 1)));
@@ -68,6 +69,7 @@ fn a_name_has_one_owner() {
         let expected = format!("Member 'thief' has conflicting node ID '{id}' with member 'dc1-agent'");
         if log.contains(&expected) { Ok(()) } else { Err(log.lines().last().unwrap_or_default().to_owned()) }
     });
+
     for node in [server, owner] {
         sees(node, "thief", None);
         sees(node, "dc1-agent", Some((port, 1)));
@@ -107,6 +109,7 @@ fn who_moves_is_found_and_who_is_dead_goes() {
     sees(server, "guest", Some((guest.serf.into(), 1)));
     let (done, output) = run(server, "force-leave nobody");
     assert!(!done && output.contains("No node found with name 'nobody'"), "{output}");
+
     guest.kill();
     sees(server, "guest", Some((guest.serf.into(), 4)));
     assert_eq!(run(server, "force-leave -prune guest"), (true, String::new()));
@@ -118,6 +121,7 @@ fn who_moves_is_found_and_who_is_dead_goes() {
         let there = nodes.as_array().into_iter().flatten().any(|n| n["Node"] == "guest");
         if there { Err(nodes.to_string()) } else { Ok(()) }
     });
+
     // It stays removed, also on an agent that restarts.
     let agent = federation.node_mut("dc1-agent");
     agent.terminate();

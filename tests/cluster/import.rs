@@ -99,6 +99,7 @@ fn fill(at: &Datacenter) {
     for n in 0..100 {
         put(&format!("/v1/kv/app/{n:03}?flags={n}"), json!(format!("value {n}")));
     }
+
     // Exceeds the size limit of Consul's transactions.
     put("/v1/kv/large", json!("x".repeat(500_000)));
     put("/v1/kv/odd%20key%3F/%C3%BC", json!(""));
@@ -111,6 +112,7 @@ fn fill(at: &Datacenter) {
     let service = json!({"ID": "db-1", "Service": "db", "Port": 5432, "Tags": ["primary"], "Meta": {"a": "b"}});
     let check = json!({"CheckID": "up", "Name": "up", "Status": "passing", "ServiceID": "db-1"});
     put("/v1/catalog/register", json!({"Node": "legacy", "Address": "192.0.2.7", "Service": service, "Check": check}));
+
     // A node that this datacenter's gateway maintains, which is not imported.
     let far = json!({"Node": "far", "Address": "192.0.2.8", "NodeMeta": {"external-source": "causeway"}});
     put("/v1/catalog/register", far);
@@ -149,6 +151,7 @@ fn there_and_back(name: &str, consul: Option<&str>) {
         let node = json!({"Node": "hall", "Address": "192.0.2.8", "Locality": {"Region": "eu"}, "Service": service});
         from.write("PUT", "/v1/catalog/register", &node);
     }
+
     for at in [&from, &ours, &back] {
         at.write("PUT", "/v1/acl/token", &json!({"SecretID": SHARED, "Policies": [{"Name": "global-management"}]}));
     }
@@ -162,6 +165,7 @@ fn there_and_back(name: &str, consul: Option<&str>) {
     is_filled(&ours);
     let nodes = ours.read("/v1/catalog/nodes");
     assert!(nodes.as_array().unwrap().iter().all(|node| node["Node"] != "far"), "{nodes}");
+
     let (code, output) = ours.import("-from", &from);
     let keys = output.lines().find(|line| line.starts_with("keys")).unwrap().split_whitespace().collect::<Vec<_>>();
     assert_eq!((code, keys), (Some(0), vec!["keys", "102", "0", "0", "0", "0"]), "{output}");
@@ -175,6 +179,7 @@ fn there_and_back(name: &str, consul: Option<&str>) {
     from.write("PUT", "/v1/acl/token", &json!({"SecretID": PARTIAL, "Policies": [{"Name": "part"}]}));
     let (code, output) = ours.import_as("-delete -from", &from, PARTIAL);
     assert!(code == Some(1) && output.contains("read access to every key"), "{code:?} {output}");
+
     is_filled(&ours);
 
     if consul.is_some() {
@@ -201,6 +206,7 @@ fn there_and_back(name: &str, consul: Option<&str>) {
     assert_eq!(ours.read("/v1/kv/app/000")[0]["Value"], "bmV3ZXI=");
     assert_eq!(ours.node.request("GET", "/v1/kv/app/001", &ours.token, "").code, 404);
     assert_eq!(ours.read("/v1/health/node/legacy"), json!([]));
+
     for secret in [ours.token.as_str(), SHARED] {
         assert_eq!(ours.node.request("GET", "/v1/acl/token/self", secret, "").code, 200, "its own tokens stay");
     }
@@ -212,6 +218,7 @@ fn there_and_back(name: &str, consul: Option<&str>) {
     assert_eq!(code, Some(0), "{output}");
     is_filled(&back);
     assert!(ours.read("/v1/kv/causeway/import/?keys").as_array().is_some_and(|keys| !keys.is_empty()));
+
     if consul.is_none() {
         let hall = back.read("/v1/catalog/node/hall");
         let output = (&hall["Node"]["Locality"]["Region"], &hall["Services"]["mail"]["Ports"][0]["Port"]);
@@ -243,6 +250,7 @@ fn what_other_datacenters_may_use_is_not_deleted() {
     });
     assert_eq!(here.put("/v1/kv/old", "1").code, 200);
     assert_eq!(here.put("/v1/config", r#"{"Kind": "service-resolver", "Name": "web"}"#).code, 200);
+
     // A kind that Consul 1.8 does not have.
     assert_eq!(there.put("/v1/config", r#"{"Kind": "service-intentions", "Name": "web"}"#).code, 200);
     let from = format!("http://127.0.0.1:{}", there.http);

@@ -55,6 +55,7 @@ fn jobs_are_listed() {
         let done = seen.0["Queue"] == 1 && seen.1["Runs"].as_u64() > Some(0) && seen.2["Runs"].as_u64() > Some(0);
         if done { Ok(()) } else { Err(format!("{seen:?}")) }
     });
+
     let views = job(agent, "views").unwrap();
     assert_eq!((&views["State"], &views["Bound"]), (&json!("running"), &json!(4096)), "{views}");
 
@@ -64,6 +65,7 @@ fn jobs_are_listed() {
         .expect("the executable runs");
     let text = String::from_utf8_lossy(&out.stdout).into_owned();
     assert!(out.status.success(), "{out:?}");
+
     let head: Vec<&str> = text.lines().next().unwrap_or_default().split_whitespace().collect();
     assert_eq!(head, ["Job", "State", "Runs", "Failures", "Last", "run", "Queue", "Last", "error"]);
     assert!(text.lines().any(|line| line.starts_with("anti-entropy  running")), "{text}");

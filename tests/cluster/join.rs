@@ -92,6 +92,7 @@ fn a_datacenter_joins_a_federation_that_denies() {
     let out = dir.join("dc2");
     let as_root = format!("-token={root}");
     let gateway = federation.node("dc1-gateway");
+
     // A mistyped name creates no tokens.
     let mistyped = create(gateway, &["-gateway", "-datacenter", "dc11", &as_root]);
     assert!(
@@ -99,6 +100,7 @@ fn a_datacenter_joins_a_federation_that_denies() {
         "{}",
         printed(&mistyped)
     );
+
     let made = |node: &Node, datacenter: &str| {
         let tokens = acl::get(node, "/v1/acl/tokens", root).json().unwrap();
         let own = |token: &&Value| token["Description"].as_str().unwrap().starts_with(datacenter);
@@ -106,6 +108,7 @@ fn a_datacenter_joins_a_federation_that_denies() {
     };
     token(gateway, "dc3", &["-expires=30s", &as_root]);
     assert_eq!(made(gateway, "dc3-"), 3);
+
     let text = token(gateway, "dc2", &[&as_root]);
     let policies = acl::get(gateway, "/v1/acl/policies", root).json().unwrap().to_string();
     assert!(policies.contains("dc2-servers") && !policies.contains("dc11"), "{policies}");
@@ -126,6 +129,7 @@ fn a_datacenter_joins_a_federation_that_denies() {
     let operators = fs::read_to_string(out.join("dc2/token")).unwrap();
     wait("the operators' token in dc2", SOON, || there.request("PUT", "/v1/kv/b", operators.trim(), "1").ok());
     assert_eq!(there.request("PUT", "/v1/kv/b?dc=dc1", operators.trim(), "1").code, 403);
+
     there.request("PUT", "/v1/kv/a", root, "1").ok().unwrap();
     for (token, dc) in [("", "dc2"), ("", "dc1"), ("9f2b7c1e-0000-4000-8000-000000000001", "dc2")] {
         assert_eq!(acl::get(there, &format!("/v1/kv/a?dc={dc}"), token).code, 403, "{token:?} in {dc}");
@@ -137,12 +141,14 @@ fn a_datacenter_joins_a_federation_that_denies() {
         0 => Ok(()),
         n => Err(format!("{n}\n{}", gateway.log())),
     });
+
     let change = |gateway: &Node, flags: &[&str]| {
         let out = run_cli(&[&["federation", "remove", "dc2", &addr(gateway), &as_root], flags].concat());
         assert!(out.status.success(), "{}", printed(&out));
         printed(&out)
     };
     assert_eq!(made(gateway, "dc2-"), 3);
+
     let response = change(gateway, &[]);
     assert!(response.contains("Deleted 3 ACL tokens") && made(gateway, "dc2-") == 0, "{response}");
     let response = change(gateway, &["-undo", "-old-certificates"]);
@@ -173,6 +179,7 @@ fn a_datacenter_joins_with_one_command() {
     let outcome = join(&text, &out, &[]);
     assert!(outcome.status.success(), "{}", printed(&outcome));
     assert!(!out.join("pending").exists());
+
     for file in ["gateway-key.pem", "gateway.pem", "ca.pem", "gateway.json", "server/server-key.pem", "agent/agent.pem"]
     {
         use std::os::unix::fs::PermissionsExt;
@@ -205,6 +212,7 @@ fn a_datacenter_joins_with_one_command() {
         if nodes.as_array().is_some_and(|n| n.len() == 2) { Ok(()) } else { Err(nodes.to_string()) }
     });
     wait("dc2 to answer for dc1", SOON, || there.get("/v1/catalog/nodes?dc=dc1").ok().map(|_| ()));
+
     for (node, name) in [(here, "dc2-server.node.dc2.consul."), (there, "dc1-agent.node.dc1.consul.")] {
         wait("DNS of the other site", SOON, || match node.dig(name, RecordType::A)?.answers.len() {
             1 => Ok(()),
@@ -225,6 +233,7 @@ fn a_datacenter_joins_with_one_command() {
             && reason.contains("dc2 is reached by");
         if all { Ok(()) } else { Err(format!("{listed}\n{datacenters}\n{reason}")) }
     });
+
     let addr2 = addr(federation.node("dc2-gateway"));
     let examined = |at: &str, datacenter: &str, checks: &[&str]| {
         wait(&format!("{datacenter} to be found well"), SOON, || {
@@ -236,6 +245,7 @@ fn a_datacenter_joins_with_one_command() {
         });
     };
     examined(&addr2, "dc1", &["udp", "mtu", "certificate", "clock"]);
+
     // The name is taken.
     let at_first = federation.node("dc1-gateway");
     let taken = create(at_first, &["--datacenter", "dc2"]);
@@ -244,6 +254,7 @@ fn a_datacenter_joins_with_one_command() {
         "{}",
         printed(&taken)
     );
+
     for purpose in ["-gateway", "-renew"] {
         assert!(create(at_first, &["--datacenter", "dc2", purpose]).status.success());
     }
@@ -269,6 +280,7 @@ fn a_datacenter_joins_with_one_command() {
             reply => Err(format!("{reply:?}")),
         }
     });
+
     let out = create(federation.node("dc1-gateway"), &["--datacenter", "dc2"]);
     assert!(printed(&out).contains("was removed"), "{}", printed(&out));
     // No log contains a part of the token.
@@ -283,12 +295,14 @@ fn a_datacenter_joins_with_one_command() {
     federation.node_mut("dc1-gateway").start();
     federation.node("dc1-gateway").serves("");
     gone(&federation);
+
     // The time of issue in certificates has a resolution of one second.
     let issued = fs::metadata(joined.join("gateway.pem")).unwrap().modified().unwrap();
     wait("certificates to be from before", SOON, || match issued.elapsed() {
         Ok(age) if age.as_millis() > 1100 => Ok(()),
         age => Err(format!("{age:?}")),
     });
+
     let undone = run_cli(&["federation", "remove", "-undo", "dc2", &addr1]);
     assert!(
         undone.status.success() && printed(&undone).contains("token create -renew -datacenter dc2"),
@@ -299,6 +313,7 @@ fn a_datacenter_joins_with_one_command() {
         let response = printed(&run_cli(&["federation", "status", &addr2]));
         if response.contains("before dc2 was readmitted") { Ok(()) } else { Err(response) }
     });
+
     gone(&federation);
     // New certificates are written to the files in use, and loaded there.
     let text = token(federation.node("dc1-gateway"), "dc2", &["-renew"]);
@@ -307,6 +322,7 @@ fn a_datacenter_joins_with_one_command() {
     let file = joined.join("gateway.pem").display().to_string();
     assert!(outcome.status.success() && response.contains(&file) && !response.contains("-config-dir"), "{response}");
     wait("dc2 to be back", SOON, || federation.agent("dc1").get("/v1/catalog/nodes?dc=dc2").ok().map(|_| ()));
+
     let old = run_cli(&["federation", "remove", "-undo", "-old-certificates", "dc2", &addr1]);
     assert!(old.status.success() && printed(&old).contains("old certificates are accepted again"), "{}", printed(&old));
     let again = run_cli(&["federation", "remove", "-undo", "dc2", &addr1]);
@@ -337,6 +353,7 @@ fn a_datacenter_gets_another_gateway_and_new_certificates() {
     let response = dc.run(&format!("{join} -settings dc1/agent"));
     let new = dc.dir.0.join("new");
     assert!(response.contains(&format!("causeway agent -config-dir {}/dc1\n", new.display())), "{response}");
+
     let start = format!("causeway agent -config-dir dc1 -node gate-2 -bind {gateway} -client {gateway}");
     let gate = Running::start(&dc.bin, &new, &start);
     for (line, words) in [("causeway catalog nodes", "gate-2"), ("causeway federation list", "gate-2")] {
@@ -345,6 +362,7 @@ fn a_datacenter_gets_another_gateway_and_new_certificates() {
             other => Err(format!("{other:?}\n{}", gate.log())),
         });
     }
+
     let peers = dc.run("causeway operator raft list-peers");
     assert_eq!(peers.lines().count(), 2, "a title, and the server that there was: {peers}");
 
@@ -403,6 +421,7 @@ fn three_servers_join_through_a_proxy() {
     let servers = [64, 65, 66].map(ip);
     let dc = Datacenter::start("join-proxy", &format!("causeway federation create dc1={first}:8443"));
     let (proxy, requests) = proxy(&ip(62), format!("{first}:8443"));
+
     // Nothing listens at the token's address: only the proxy leads to the gateway.
     let made = dc.run(&format!("causeway federation token create -address {hidden}:8443 dc2"));
     let token = made.lines().find(|line| line.starts_with("causeway1.")).unwrap_or_else(|| panic!("{made}"));
@@ -410,6 +429,7 @@ fn three_servers_join_through_a_proxy() {
     let join = format!("causeway federation join -out new -servers {} -proxy {url} {token}", servers.join(","));
     let response = dc.cli(&join).unwrap();
     assert!(response.contains("Joined by proxy"), "{response}");
+
     let request = requests.recv_timeout(SOON).unwrap();
     assert!(request.starts_with(&format!("CONNECT {hidden}:8443 ")), "{request}");
     assert!(request.contains("Proxy-Authorization: Basic dXNlcjpzZWNyZXQ="), "{request}");
@@ -455,6 +475,7 @@ fn what_a_token_does_not_do() {
     refused(&join(&String::from_utf8(altered).unwrap(), &out, &[]), &out, "incomplete or altered");
     refused(&join(&text[..text.len() - 3], &out, &[]), &out, "incomplete or altered");
     refused(&join("nonsense", &out, &[]), &out, "no join token");
+
     // Refused attempts do not use up the token.
     let first = dir.join("first");
     let outcome = join(&text, &first, &[]);
@@ -468,6 +489,7 @@ fn what_a_token_does_not_do() {
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs();
         if Some(now) > short["Expires"].as_u64() { Ok(()) } else { Err(format!("{now}")) }
     });
+
     refused(&join(short["Token"].as_str().unwrap(), &out, &[]), &out, "the token expired");
 
     // The servers store it, so that any gateway of the datacenter can redeem it. Only a hash of its secret is stored.

@@ -108,6 +108,7 @@ fn keys_change_without_an_outage() {
             (answer.code, answer.text().trim().to_owned())
         });
     }
+
     let short = change(agent, "POST", "AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA");
     assert!(short.code == 500 && short.text().contains("AES-192"), "{}", short.text());
     becomes("a key that is not there to be gone already", &200, || change(agent, "DELETE", &new).code);
@@ -128,6 +129,7 @@ fn keys_change_without_an_outage() {
     becomes("the old key's removal", &removed, || agent.cli_line(&format!("keyring -remove {old}")));
     let listed = format!("==> Gathering installed encryption keys...\n\ndc1 (LAN):\n  {new} [3/3]\n");
     becomes("the list", &(Some(0), listed), || agent.cli_line("keyring -list"));
+
     // Gossip with the new key only.
     let last = http::request(ports[0], "PUT", "/v1/event/fire/last", b"");
     assert_eq!(last.code, 200);
@@ -137,6 +139,7 @@ fn keys_change_without_an_outage() {
             other => Err(other.to_string()),
         });
     }
+
     stop.store(true, Ordering::Relaxed);
     let (fired, amiss) = load.join().unwrap();
     assert_eq!(amiss, Vec::<String>::new());
@@ -157,6 +160,7 @@ fn keys_change_without_an_outage() {
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         assert!(!node.log().contains(&old) && !node.log().contains(&new), "a key in the log of {}", node.name);
     }
+
     let server = federation.node_mut("dc1-server-2");
     server.terminate();
     server.start();
@@ -187,6 +191,7 @@ fn who_does_not_answer_is_named() {
     federation.settle();
     becomes("both datacenters, each with its own key", &2, || whole(federation.agent("dc1")));
     assert!(!federation.agent("dc1").dir.join("data/serf/local.keyring").exists());
+
     federation.node_mut("dc2-gateway").kill();
     let agent = federation.agent("dc1");
     wait("the list to be of one site", SOON, || {
@@ -194,6 +199,7 @@ fn who_does_not_answer_is_named() {
         let gone = pools.iter().find(|p| p["Datacenter"] == "dc2").and_then(|p| p["Error"].as_str());
         if gone.is_some() { Ok(()) } else { Err(format!("{pools:?}")) }
     });
+
     federation.node_mut("dc1-gateway").kill();
     let agent = federation.agent("dc1");
     let own = wait("the two that answer", SOON, || {
@@ -206,6 +212,7 @@ fn who_does_not_answer_is_named() {
         (Some(1), text) if text.contains("[2/3]") && text.contains("dc1-gateway: no answer") => Ok(()),
         other => Err(format!("{other:?}")),
     });
+
     // A change that missed a member fails and names the member.
     let answer = change(agent, "POST", &keygen());
     assert!(answer.code == 500 && answer.text().contains("dc1-gateway: no answer"), "{}", answer.text());
@@ -237,6 +244,7 @@ fn each_datacenter_gets_a_key_of_its_own_and_a_stopped_change_goes_on() {
         let down = checks.as_array().into_iter().flatten().any(|check| check["Node"] == "dc2-agent");
         if down { Ok(()) } else { Err(checks.to_string()) }
     });
+
     let ports = |federation: &Federation, dc: &str| -> Vec<u16> {
         federation.nodes.iter().filter(|n| n.dc == dc && n.child.is_some()).map(|n| n.http).collect()
     };
@@ -250,6 +258,7 @@ fn each_datacenter_gets_a_key_of_its_own_and_a_stopped_change_goes_on() {
         let waits = text.contains("dc2: not done") && text.contains("could not come back without it: dc2-agent.");
         if code == Some(1) && text.contains(&all("dc1")) && waits { Ok(()) } else { Err(text) }
     });
+
     let keys: BTreeMap<String, String> = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
     let half = used(&federation);
     assert_eq!(half["dc1"], [keys["dc1"].clone()]);
@@ -266,6 +275,7 @@ fn each_datacenter_gets_a_key_of_its_own_and_a_stopped_change_goes_on() {
         (Some(0), text) if text.contains(&all("dc2")) => Ok(()),
         (_, text) => Err(text),
     });
+
     let after = used(&federation);
     assert_eq!((&after["dc1"], &after["dc2"]), (&vec![keys["dc1"].clone()], &vec![keys["dc2"].clone()]));
     assert_ne!(keys["dc1"], keys["dc2"]);

@@ -65,6 +65,7 @@ fn lists_of_a_large_catalog_cost_nobody_the_leader() {
     }
     federation.settle();
     let leader = federation.leader("dc1");
+
     // The requests go to the leader itself, which serves them beside Raft.
     let server = federation.node(&leader);
     fill(server);
@@ -113,6 +114,7 @@ fn lists_of_a_large_catalog_cost_nobody_the_leader() {
         others.join().unwrap();
     });
     assert_eq!(federation.leader("dc1"), leader);
+
     let counted = server.get("/v1/internal/ui/services").json().unwrap();
     let one = counted.as_array().unwrap().iter().find(|s| s["Name"] == "service-7").unwrap();
     assert_eq!((&one["InstanceCount"], &one["ChecksPassing"]), (&json!(3), &json!(3)), "{one}");

@@ -106,6 +106,7 @@ fn locks_of(all: &[PathBuf]) {
             }
         }
     }
+
     // Consul's command may exit before its session ends, which then lives for twice its TTL of 15 s.
     wait("nothing to be left of them", SOON, || match (agent.get("/v1/kv/locks?keys").code, sessions(agent)) {
         (404, sessions) if sessions.is_empty() => Ok(()),
@@ -137,6 +138,7 @@ fn a_lock_that_is_lost_ends_its_child() {
         assert!(session["Name"].as_str().unwrap().starts_with("Consul lock for 'trap"), "{session}");
         agent.put(&format!("/v1/session/destroy/{id}"), "");
     }
+
     let reported = |child: &mut Child| {
         assert_eq!(code(child, "the command to end"), 0);
         let mut text = String::new();
@@ -145,6 +147,7 @@ fn a_lock_that_is_lost_ends_its_child() {
     };
     let polite = reported(&mut locks[0]);
     assert!(polite.contains("Lock lost, killing child\n") && polite.contains("told\n"), "{polite}");
+
     let killed = reported(&mut locks[1]);
     assert!(killed.contains("Child did not exit after grace period of 5s\nKilling child pid "), "{killed}");
     for child in children {
@@ -191,6 +194,7 @@ fn commands_of(binaries: Vec<PathBuf>) {
     }
     federation.settle();
     let agent = federation.agent("dc1");
+
     for binary in binaries {
         let runs = |args: &[&str], stdin: &str, exit: i32, excerpts: &[&str]| {
             let args: Vec<String> = args.iter().map(|arg| (*arg).to_owned()).collect();
@@ -213,12 +217,14 @@ fn commands_of(binaries: Vec<PathBuf>) {
         let late = |quiet: u32| vec![format!("sleep {}; echo late", f64::from(quiet) / 200.0)];
         exec(&binary, agent.http, late, "", 0, &["    dc1-agent: late\n"]);
     }
+
     // The command is terminated: its job is killed, and session and keys are deleted.
     let file = federation.dir.0.join("pid");
     let line = format!("sleep 600 & echo $! > {}; wait", file.display());
     let mut completion = command(Path::new(causeway()), agent.http, &["exec", "-wait=15s", &line]).spawn().unwrap();
     let sleeper = pid(&file);
     assert!(lives(&sleeper));
+
     signal(&completion, "TERM");
     assert_eq!(code(&mut completion, "the command to end"), 1);
     dies(&sleeper, "the job to be killed");
@@ -246,18 +252,21 @@ fn an_archive_tells_of_an_agent_and_gives_no_secret_away() {
     let args = ["debug", "-duration=10s", "-interval=5s", &token, &flag];
     let (exit, reported) = run(Path::new(causeway()), agent.http, &args, "");
     assert_eq!(exit, 0, "{reported}");
+
     let archive = format!("{}.tar.gz", output.display());
     assert!(
         reported.contains("Unable to capture pprof") && reported.contains(&format!("Saved debug archive: {archive}")),
         "{reported}"
     );
     assert!(!output.exists(), "the directory is packed");
+
     let unpacked = Command::new("tar").args(["xzf", &archive]).current_dir(&federation.dir.0).status().unwrap();
     assert!(unpacked.success());
     let json = |name: &str| -> Value { serde_json::from_slice(&fs::read(output.join(name)).unwrap()).unwrap() };
     assert_eq!(json("agent.json")["Config"]["NodeName"], "dc1-agent");
     assert_eq!(json("index.json")["Targets"], json!(["metrics", "logs", "host", "agent", "cluster"]));
     assert!(json("cluster.json").is_array() && json("host.json").is_object());
+
     let mut intervals = 0;
     for entry in fs::read_dir(&output).unwrap().map(|e| e.unwrap().path()).filter(|p| p.is_dir()) {
         intervals += 1;
@@ -267,6 +276,7 @@ fn an_archive_tells_of_an_agent_and_gives_no_secret_away() {
         assert!(!log.contains(TOKEN) && !log.contains(key));
     }
     assert_eq!(intervals, 2);
+
     for name in ["agent.json", "cluster.json", "host.json", "index.json"] {
         let text = fs::read_to_string(output.join(name)).unwrap();
         assert!(!text.contains(TOKEN) && !text.contains(key), "{name}");

@@ -184,6 +184,7 @@ fn a_jwt_becomes_a_token_that_may_do_what_the_rules_say_until_it_logs_out() {
         &["acl", "auth-method", "create", "-name", "ci", "-type", "jwt", "-config", &settings, "-max-token-ttl", "5m"],
     );
     assert_eq!((code, out.contains("MaxTokenTTL:   5m0s")), (Some(0), true), "{out}");
+
     let jwt = authority.jwt(&claims(&json!({})));
     // Without a binding rule, no login succeeds.
     assert_eq!(login(agent, "ci", &jwt), (403, "Permission denied".into()));
@@ -194,6 +195,7 @@ fn a_jwt_becomes_a_token_that_may_do_what_the_rules_say_until_it_logs_out() {
         &json!({ "Name": "deploy", "Rules": "key_prefix \"deploy/\" { policy = \"write\" }" }),
     );
     made(agent, "/v1/acl/role", &role);
+
     for rule in [
         &["-bind-name", "${value.project}"][..],
         &["-bind-type", "role", "-bind-name", "deployers", "-selector", "deployers in list.groups"],
@@ -202,6 +204,7 @@ fn a_jwt_becomes_a_token_that_may_do_what_the_rules_say_until_it_logs_out() {
         let (code, out) = cli(agent, ROOT, &[&["acl", "binding-rule", "create", "-method", "ci"], rule].concat());
         assert_eq!(code, Some(0), "{out}");
     }
+
     let from = file("jwt", &format!("{jwt}\n"));
     let sink = dir.join("sink");
     let words = [
@@ -216,6 +219,7 @@ fn a_jwt_becomes_a_token_that_may_do_what_the_rules_say_until_it_logs_out() {
         "job=7",
     ];
     assert_eq!(cli(agent, "", &words), (Some(0), String::new()));
+
     let secret = fs::read_to_string(&sink).unwrap();
     let own = get(agent, "/v1/acl/token/self", &secret).json().unwrap();
     assert_eq!(own["ServiceIdentities"], json!([{ "ServiceName": "web" }]));
@@ -225,6 +229,7 @@ fn a_jwt_becomes_a_token_that_may_do_what_the_rules_say_until_it_logs_out() {
     );
     assert_eq!(own["Description"], "token created via login: {\"job\":\"7\"}");
     assert!(own["ExpirationTime"].is_string(), "{own}");
+
     // The token's rights, and their limits.
     let service =
         |name: &str| agent.request("PUT", "/v1/agent/service/register", &secret, &json!({ "Name": name }).to_string());
@@ -233,10 +238,12 @@ fn a_jwt_becomes_a_token_that_may_do_what_the_rules_say_until_it_logs_out() {
     let put = |key: &str, token: &str| status_and_text(&agent.request("PUT", &format!("/v1/kv/{key}"), token, "1"));
     assert_eq!(put("deploy/a", &secret), (200, "true".into()));
     assert_eq!(put("other", &secret).0, 403);
+
     for path in ["/v1/acl/tokens", "/v1/acl/auth-methods", "/v1/acl/auth-method/ci", "/v1/acl/binding-rules"] {
         assert_eq!(get(agent, path, &secret).code, 403, "{path}");
         assert_eq!(get(agent, path, "").code, 403, "{path}");
     }
+
     // Without the group, no role.
     let plain = let_in(agent, "ci", &authority.jwt(&claims(&json!({ "groups": [] }))));
     assert_eq!(put("deploy/a", &plain).0, 403);
@@ -250,6 +257,7 @@ fn a_jwt_becomes_a_token_that_may_do_what_the_rules_say_until_it_logs_out() {
     };
     let unsigned = format!("{}.{}.", URL_SAFE_NO_PAD.encode(r#"{"alg":"none"}"#), jwt.split('.').nth(1).unwrap());
     let mut texts = std::collections::BTreeSet::new();
+
     for (jwt, expected) in [
         (authority.jwt(&claims(&json!({ "exp": now() - 600, "iat": now() - 900 }))), "token is expired (exp)"),
         (authority.jwt(&claims(&json!({ "aud": "other" }))), "aud claim does not match any bound audience"),
@@ -270,6 +278,7 @@ fn a_jwt_becomes_a_token_that_may_do_what_the_rules_say_until_it_logs_out() {
     assert!(login(agent, "ci", &altered).1.contains("no known key"), "altered");
     assert_eq!(login(agent, "nope", &jwt), (403, "ACL not found".into()));
     assert_eq!(tokens(agent, "ci").len(), before, "none of them made a token");
+
     // Logout deletes only the caller's own token, and only one created by a login.
     assert_eq!(
         cli(agent, ROOT, &["logout"]),
@@ -279,6 +288,7 @@ fn a_jwt_becomes_a_token_that_may_do_what_the_rules_say_until_it_logs_out() {
     assert_eq!(put("deploy/a", &secret), (403, "ACL not found".into()));
     assert_eq!(cli(agent, &secret, &["logout"]).0, Some(1));
     assert_eq!(get(agent, "/v1/acl/token/self", &plain).code, 200, "the other one goes on");
+
     // Such tokens can be neither cloned nor forged.
     let id = text(&tokens(agent, "ci")[0], "AccessorID");
     let cloned = agent.request("PUT", &format!("/v1/acl/token/{id}/clone"), ROOT, "{}");
@@ -286,11 +296,13 @@ fn a_jwt_becomes_a_token_that_may_do_what_the_rules_say_until_it_logs_out() {
     let forged =
         agent.request("PUT", "/v1/acl/token", ROOT, r#"{"AuthMethod":"ci","ServiceIdentities":[{"ServiceName":"a"}]}"#);
     assert_eq!(status_and_text(&forged), (500, "AuthMethod field is disallowed outside of Login".into()));
+
     // Deleting the auth method deletes its tokens and rules.
     assert_eq!(cli(agent, ROOT, &["acl", "auth-method", "delete", "-name", "ci"]).0, Some(0));
     assert_eq!(get(agent, "/v1/acl/token/self", &plain).code, 403);
     assert_eq!(get(agent, "/v1/acl/binding-rules", ROOT).json().unwrap(), json!([]));
     assert_eq!(login(agent, "ci", &jwt), (403, "ACL not found".into()));
+
     // No log contains a JWT or a token.
     for node in &federation.nodes {
         let log = node.log();
@@ -331,6 +343,7 @@ fn keys_are_fetched_and_again_when_they_change() {
         (500, true),
         "{reason}"
     );
+
     put("idp/jwks", "nonsense");
     assert!(method("plain", &plain).1.contains("no JSON Web Key Set"));
     put("idp/jwks", &first.set());
@@ -341,6 +354,7 @@ fn keys_are_fetched_and_again_when_they_change() {
         (200, _) => Ok(()),
         other => Err(format!("{other:?}")),
     });
+
     // Without the CA, HTTPS is refused; so is HTTP to another host.
     let (code, reason) = method("unknown", &json!({ "JWKSURL": url }));
     assert_eq!((code, reason.contains("fetching keys")), (500, true), "{reason}");
@@ -355,6 +369,7 @@ fn keys_are_fetched_and_again_when_they_change() {
         let_in(agent, name, &first.jwt(&claims(&json!({}))));
         assert!(login(agent, name, &second.jwt(&claims(&json!({})))).1.contains("no known key"));
     }
+
     // OIDC discovery: issuer and JWKS URL.
     let provider = Provider::start();
     let issuer = provider.url.clone();
@@ -364,6 +379,7 @@ fn keys_are_fetched_and_again_when_they_change() {
     };
     provider.serve_keys(&json!({ "issuer": "https://other.example", "jwks_uri": keys }));
     assert!(provided(&issuer).1.contains("issuer did not match the issuer returned by provider"));
+
     provider.serve_keys(&json!({ "issuer": issuer, "jwks_uri": "http://other.example/keys" }));
     assert!(provided(&issuer).1.contains("must begin with https://"));
     provider.serve_keys(&json!({ "issuer": issuer, "jwks_uri": keys }));
@@ -371,11 +387,13 @@ fn keys_are_fetched_and_again_when_they_change() {
     made(agent, "/v1/acl/binding-rule", &json!({ "AuthMethod": "provider", "BindType": "node", "BindName": "n1" }));
     let_in(agent, "provider", &first.jwt(&claims(&json!({ "iss": issuer }))));
     assert!(login(agent, "provider", &first.jwt(&claims(&json!({})))).1.contains("invalid issuer claim (iss)"));
+
     // `exp` is required and applies without leeway.
     for exp in [json!(now() - 1), Value::Null] {
         let jwt = first.jwt(&claims(&json!({ "iss": issuer, "exp": exp })));
         assert!(login(agent, "provider", &jwt).1.contains("token is expired (exp)"), "{exp}");
     }
+
     // Key rotation: a JWT with the new key is accepted at once, one with the old key no longer.
     put("idp/jwks", &second.set());
     for name in ["plain", "tls"] {
@@ -399,6 +417,7 @@ fn a_method_is_of_its_datacenter_and_a_global_token_is_the_primarys() {
     let method =
         |name: &str, locality: &str| json!({ "Name": name, "Type": "jwt", "TokenLocality": locality, "Config": keys });
     let rule = |name: &str| json!({ "AuthMethod": name, "BindType": "service", "BindName": "${value.project}" });
+
     // At the secondary: local auth methods only.
     let refused = two.request("PUT", "/v1/acl/auth-method", ROOT, &method("all", "global").to_string());
     let text = "Invalid Auth Method: TokenLocality 'global' can only be used in the primary datacenter";
@@ -410,6 +429,7 @@ fn a_method_is_of_its_datacenter_and_a_global_token_is_the_primarys() {
     assert_eq!(get(one, "/v1/acl/auth-methods", ROOT).json().unwrap(), json!([]));
     assert_eq!(get(two, "/v1/acl/token/self", &local).code, 200);
     assert_eq!(get(one, "/v1/acl/token/self", &local).code, 403);
+
     // At the primary: global ones.
     made(one, "/v1/acl/auth-method", &method("all", "global"));
     made(one, "/v1/acl/binding-rule", &rule("all"));
@@ -417,6 +437,7 @@ fn a_method_is_of_its_datacenter_and_a_global_token_is_the_primarys() {
     let global = let_in(one, "all", &jwt);
     let own = wait("the token at the other site", SOON, || get(two, "/v1/acl/token/self", &global).json());
     assert_eq!((&own["Local"], &own["ServiceIdentities"]), (&json!(false), &json!([{ "ServiceName": "web" }])));
+
     let service =
         |name: &str| two.request("PUT", "/v1/agent/service/register", &global, &json!({ "Name": name }).to_string());
     assert_eq!((service("web").code, service("db").code), (200, 403));
@@ -428,6 +449,7 @@ fn a_method_is_of_its_datacenter_and_a_global_token_is_the_primarys() {
             code => Err(code.to_string()),
         });
     }
+
     // Deleting an auth method deletes its own tokens everywhere, and no others.
     let again = let_in(one, "all", &jwt);
     wait("the token at the other site", SOON, || get(two, "/v1/acl/token/self", &again).json());

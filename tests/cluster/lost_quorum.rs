@@ -41,6 +41,7 @@ fn one_of_three_is_recovered_and_grown_again() {
         federation.agent("dc1").put(&format!("/v1/kv/kept/{i}"), &format!("value {i}")).ok().unwrap();
     }
     let survivor = federation.node("dc1-server-2");
+
     // A write is acknowledged once two servers have it, and the survivor need not be one of them.
     wait("the survivor to have all writes", SOON, || survivor.get("/v1/kv/kept/49?stale&raw").ok().map(|_| ()));
     let id = survivor.get("/v1/agent/self").json().unwrap()["Config"]["NodeID"].as_str().unwrap().to_owned();
@@ -76,6 +77,7 @@ fn one_of_three_is_recovered_and_grown_again() {
     survivor.start();
     wait("the survivor to answer", SOON, || survivor.get("/v1/kv/kept/0?stale&raw").ok().map(|_| ()));
     assert_eq!(survivor.put("/v1/kv/kept/50", "alone").code, 500, "one of three is no quorum");
+
     survivor.kill();
 
     fs::write(&file, json!([{"id": id, "address": address, "non_voter": false}]).to_string()).unwrap();
@@ -104,6 +106,7 @@ fn one_of_three_is_recovered_and_grown_again() {
             other => Err(other),
         }
     });
+
     // Recovers again, with the older format of the file and another server: any of them can be used.
     for name in ["dc1-server-1", "dc1-server-2", "dc1-server-3"] {
         federation.node_mut(name).kill();

@@ -147,6 +147,7 @@ fn requests_are_refused_as_consul_refuses_them() {
     let long = "x".repeat(600_000);
     check("PUT", "/v1/kv/long", long.as_bytes(), 413, "too large");
     check("PUT", "/v1/event/fire/long", &long.as_bytes()[..2000], 500, "user event exceeds");
+
     // Consul accepts it.
     check("PUT", &format!("/v1/kv/{}", &long[..5000]), b"v", 413, "Key is too large");
     check("GET", &format!("/v1/catalog/nodes?filter={}", &long[..9000]), b"", 500, "longer than");
@@ -181,6 +182,7 @@ fn bodies_without_end_and_slow_heads_keep_nobody() {
         sent += chunk.len();
     }
     assert!(sent < 64 << 20, "{sent} bytes were taken");
+
     let head = String::from_utf8_lossy(&to_the_end(endless)).into_owned();
     assert!(head.is_empty() || head.starts_with("HTTP/1.1 413"), "{head}");
     // A Content-Length beyond the maximum is refused before the body arrives.
@@ -189,6 +191,7 @@ fn bodies_without_end_and_slow_heads_keep_nobody() {
     let mut start = [0; 12];
     claims.read_exact(&mut start).unwrap();
     assert_eq!(&start, b"HTTP/1.1 413");
+
     // Incomplete headers (slowloris), then garbage.
     let slow: Vec<_> = (0..50)
         .map(|_| {
@@ -210,6 +213,7 @@ fn bodies_without_end_and_slow_heads_keep_nobody() {
         let answer = to_the_end(stream);
         assert!(answer.len() < 4096 && !answer.starts_with(b"HTTP/1.1 2"), "{}", String::from_utf8_lossy(&answer));
     }
+
     // The header timeout is 10 s (`http::Limits::header_timeout`).
     for mut stream in slow {
         let mut rest = Vec::new();
@@ -256,6 +260,7 @@ fn packets_of_anything_are_answered_or_not_and_harm_nobody() {
     };
     let head = |counts: [u8; 8]| [&[0x12, 0x34, 1, 0][..], &counts].concat();
     let one = [0, 1, 0, 0, 0, 0, 0, 0];
+
     // Compression pointers that loop or point beyond the end, an overlong name, a false count, no question.
     let long = [&[63_u8][..], &[b'a'; 63]].concat().repeat(5);
     for (what, packet) in [
@@ -275,6 +280,7 @@ fn packets_of_anything_are_answered_or_not_and_harm_nobody() {
             "{what}: {answer:?}"
         );
     }
+
     // Responses and packets without a header are not answered; two servers could otherwise answer each other forever.
     udp.send_to(&[0x12, 0x34, 0x81, 0x80, 0, 1, 0, 0, 0, 0, 0, 0], dns).unwrap();
     udp.send_to(&[1, 2, 3], dns).unwrap();
@@ -283,6 +289,7 @@ fn packets_of_anything_are_answered_or_not_and_harm_nobody() {
     )
     .unwrap();
     assert_eq!(answer[..2], [0x77, 0x77], "the first answer is to the good question");
+
     // Random data to DNS and gossip, over UDP and TCP.
     let mut rng = SmallRng::seed_from_u64(11);
     let serf = SocketAddr::from(([127, 0, 0, 1], target.node.serf));
@@ -300,6 +307,7 @@ fn packets_of_anything_are_answered_or_not_and_harm_nobody() {
             let _ = stream.write_all(&bytes);
         }
     }
+
     // A gossip frame with a declared length of 4 GiB.
     let mut lies = target.tcp(target.node.serf);
     let _ = lies.write_all(&[&[0xff; 8][..], &[0; 4096]].concat());
@@ -365,6 +373,7 @@ fn archives_that_lie_about_their_sizes_take_no_memory() {
     });
     let grown = peak.into_inner().saturating_sub(target.resident_kib) >> 10;
     assert!(grown < 64, "{grown} MiB while archives of 80 MiB were looked at");
+
     // A valid snapshot is still restored.
     let saved = target.node.get("/v1/snapshot").ok().unwrap();
     assert_eq!(http::request(target.node.http, "PUT", "/v1/snapshot", &saved.body).code, 200);

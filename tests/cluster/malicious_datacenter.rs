@@ -135,6 +135,7 @@ async fn another_datacenter_is_sent_no_secret_whatever_is_used() {
             http::request_with(node.http, &method, &format!("{path}?dc=dc2&wait=10ms"), &headers, b"{}");
         }
     }
+
     // Secrets in bodies, which gateways forward unread.
     for node in [agent, server, federation.node("dc1-gateway")] {
         let query = json!({ "Name": "theirs", "Token": QUERY, "Service": { "Service": "shop" } });
@@ -154,6 +155,7 @@ async fn another_datacenter_is_sent_no_secret_whatever_is_used() {
             );
         }
     }
+
     let settings = agent.config();
     let old = settings["encrypt"].as_str().unwrap();
     let new = String::from_utf8(Command::new(causeway()).arg("keygen").output().unwrap().stdout).unwrap();
@@ -173,6 +175,7 @@ async fn another_datacenter_is_sent_no_secret_whatever_is_used() {
         cli(agent, args);
     }
     assert!(cli(agent, &["keyring", "-list"]).contains(new));
+
     let file = federation.dir.0.join("own.snap").display().to_string();
     assert!(cli(agent, &["snapshot", "save", &file]).contains("Saved and verified"));
     let refused = cli(agent, &["snapshot", "restore", "-datacenter=dc2", &file]);
@@ -184,12 +187,14 @@ async fn another_datacenter_is_sent_no_secret_whatever_is_used() {
     let copied = peer.call("dc1", "/causeway.acl.v1.Acl/List", &by, &copies(true)).await;
     let derived = DerivedToken::new(ROOT, "dc2");
     assert!(holds(&copied, derived.as_bytes()), "the copy is one: {}", String::from_utf8_lossy(&copied));
+
     let refused = peer.call("dc1", "/causeway.acl.v1.Acl/List", &by, &copies(false)).await;
     assert!(holds(&refused, b"sends%20dc2%20no%20secrets%20of%20tokens"), "{}", String::from_utf8_lossy(&refused));
     let queries = peer.call("dc1", "/causeway.query.v1.Queries/List", &by, &query::ListRequest { copies: true }).await;
     assert!(holds(&queries, DerivedToken::new(QUERY, "dc2").text().as_bytes()));
     peer.call("dc1", "/causeway.query.v1.Queries/List", &by, &query::ListRequest::default()).await;
     peer.call("dc1", "/causeway.config.v1.Config/List", &by, &config::ListRequest::default()).await;
+
     // A derived token is useless at dc1 and does not reveal the secret.
     for shown in [derived.text(), DerivedToken::new(ROOT, "dc1").text()] {
         for path in ["Acl/Own", "Acl/Resolve"] {
@@ -197,6 +202,7 @@ async fn another_datacenter_is_sent_no_secret_whatever_is_used() {
             peer.call("dc1", &path, &[(TOKEN, &shown)], &acl::OwnRequest {}).await;
         }
     }
+
     let save = "/causeway.snapshot.v1.Snapshots/Save";
     let refused = peer.call("dc1", save, &[(TOKEN, ROOT)], &snapshot::SaveRequest::default()).await;
     assert!(holds(&refused, b"grpc-status"), "{}", String::from_utf8_lossy(&refused));
@@ -224,6 +230,7 @@ async fn another_datacenter_is_sent_no_secret_whatever_is_used() {
     let (logins, own) = tokio::join!(futures::future::join_all(logins), own);
     own.unwrap();
     assert!(logins.iter().all(|answer| holds(answer, b"grpc-message")), "a forged login is accepted");
+
     let checked = b"no%20known%20key%20successfully%20validated";
     assert!(logins.iter().any(|answer| holds(answer, checked)), "no signature was checked");
 
@@ -304,6 +311,7 @@ async fn tries_to_get_more(federation: &Federation, peer: &Peer) {
         assert!(Instant::now() < end, "web is exported: {}", String::from_utf8_lossy(&response));
         pause();
     }
+
     let node = health::NodeChecksRequest { node: "dc1-agent".into() };
     peer.call("dc1", "/causeway.health.v1.Health/NodeChecks", &[], &node).await;
     for path in LISTS {
@@ -317,6 +325,7 @@ async fn tries_to_get_more(federation: &Federation, peer: &Peer) {
         let is_refused = refused.is_empty() || holds(&refused, b"grpc-message");
         assert!(is_refused, "dc2 may not write: {}", String::from_utf8_lossy(&refused));
     }
+
     for n in 0..20 {
         let name = format!("made-up-{n}");
         peer.call("dc1", "/causeway.kv.v1.Kv/Get", &[(FROM, &name)], &()).await;
@@ -331,6 +340,7 @@ async fn tries_to_get_more(federation: &Federation, peer: &Peer) {
         if text.contains("no\\x1b[2Kway") { Ok(()) } else { Err(text) }
     });
     assert!(!peer.has_heard(ROOT.as_bytes()), "dc2 was sent the token of who asked");
+
     let gossip = peer.streams.lock().unwrap().clone();
     assert!(!gossip.iter().any(|message| holds(message, b"dc1-server-1")), "dc2 was told who the servers of dc1 are");
 
@@ -342,6 +352,7 @@ async fn tries_to_get_more(federation: &Federation, peer: &Peer) {
         let reply = agent.lookup(name, RecordType::SRV);
         assert_eq!(reply.ports(), [0_u16; 0], "dc2 answers for {name} of dc1: {reply:?}");
     }
+
     let found = agent.get("/v1/health/service/shop").json().unwrap();
     assert_eq!(found, json!([]), "dc2 answers for the shop of dc1");
 
@@ -389,6 +400,7 @@ async fn another_datacenter_gets_what_it_was_given_alone_and_under_load() {
     ] {
         agent.put("/v1/config", &entry.to_string()).ok().unwrap();
     }
+
     for node in [agent, there] {
         wait("a key of its own", SOON, || node.put("/v1/kv/own", "planted-value").ok());
     }
@@ -398,6 +410,7 @@ async fn another_datacenter_gets_what_it_was_given_alone_and_under_load() {
         let services = agent.get("/v1/catalog/node-services/dc1-agent").ok()?.text();
         if checks.contains("planted-output") && services.contains("payroll") { Ok(()) } else { Err(checks + &services) }
     });
+
     let shop = catalog::ServiceHealth {
         node: Some(catalog::Node { name: "theirs".into(), address: "10.73.0.66".into(), ..catalog::Node::default() }),
         service: Some(catalog::Service {
@@ -423,6 +436,7 @@ async fn another_datacenter_gets_what_it_was_given_alone_and_under_load() {
         let path = format!("/v1/kv/own?raw&dc={to}");
         wait(&format!("an answer of {to}"), SOON, || http::request(port, "GET", &path, b"").ok());
     }
+
     let load = targets.repeat(3).into_iter().map(|(port, to)| {
         let over = Arc::clone(&over);
         std::thread::spawn(move || {
@@ -455,10 +469,12 @@ async fn requests_that_never_end_hold_little_memory() {
     let peer = Arc::new(neighbour(&federation).await);
     let nodes = [federation.node("dc1-server-1"), federation.node("dc1-gateway")];
     wait("dc1 to answer", SOON, || nodes[0].put("/v1/kv/own", "x").ok());
+
     let before: u64 = nodes.map(resident_kib).iter().sum();
     let mut refused = 0;
     let mut more = 0;
     let end = Instant::now() + SOON;
+
     // The limit admits five, which end by timeout. On a slow machine others time out as well, so start more.
     while refused < CALLS / 2 {
         assert!(Instant::now() < end, "{refused} were refused by the limit");
@@ -472,6 +488,7 @@ async fn requests_that_never_end_hold_little_memory() {
             more = more.max(nodes.map(resident_kib).iter().sum::<u64>().saturating_sub(before));
         }
     }
+
     println!("{CALLS} calls of 6 MiB that never end: {} MiB more", more >> 10);
     assert!(more < 200 << 10, "{more} KiB more");
     nodes[0].put("/v1/kv/own", "y").ok().unwrap();
@@ -493,10 +510,12 @@ async fn what_another_datacenter_says_steers_no_terminal() {
     let node = catalog::Node { name: evil.into(), address: evil.into(), ..catalog::Node::default() };
     let nodes = answer(&catalog::NodesReply { nodes: vec![node] });
     peer.answer("Catalog/ListNodes", move |_| nodes.clone());
+
     // One gateway reports a server with such a name, another one has it itself.
     let server = Server { name: evil.into(), address: String::new() };
     peer.tell(vec![GatewayRecord { servers: vec![server], ..record("dc2", "gw-dc2", 2) }]).await;
     peer.tell(vec![record("dc2", evil, 1)]).await;
+
     // A fence: once this is shown, both were processed.
     let server = Server { name: "plain".into(), address: "10.9.9.9:8300".into() };
     peer.tell(vec![GatewayRecord { servers: vec![server], ..record("dc2", "gw-dc2", 3) }]).await;
@@ -514,6 +533,7 @@ async fn what_another_datacenter_says_steers_no_terminal() {
             if text.contains(shown) { Ok(()) } else { Err(text) }
         });
     }
+
     // Without a terminal, the output is for scripts.
     let members = wait("the members once more", SOON, || match cli(agent, &["members", "-wan"]) {
         text if text.contains("plain.dc2") => Ok(text),

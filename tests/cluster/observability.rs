@@ -95,6 +95,7 @@ fn one_trace_id_goes_through_both_datacenters() {
             ("dc2-server-1", "Subscribe"),
         ],
     );
+
     // A warm query calls nobody and has no trace.
     let name = "dc2-agent.node.dc2.consul.";
     assert_eq!(agent.lookup(name, RecordType::A).code, ResponseCode::NoError);
@@ -144,6 +145,7 @@ fn metrics_and_clocks_are_shown() {
             if reply.code == code { Ok(()) } else { Err(format!("{reply:?}")) }
         });
     }
+
     let questions = format!("consul_dns_domain_query_count {questions}");
     assert_eq!(agent.get("/v1/kv/a?dc=dc2").code, 404);
     wait("the agent's figures", SOON, || {
@@ -161,6 +163,7 @@ fn metrics_and_clocks_are_shown() {
             Some(missing) => Err(format!("no {missing} in\n{text}")),
         }
     });
+
     // The JSON contains the last complete interval.
     wait("the interval with the questions", 2 * SOON, || {
         let json = agent.get("/v1/agent/metrics").json()?;
@@ -174,6 +177,7 @@ fn metrics_and_clocks_are_shown() {
             Err(json.to_string())
         }
     });
+
     let server = federation.node("dc1-server-1");
     let host = server.get("/v1/agent/host").json().unwrap()["Host"]["hostname"].as_str().unwrap().to_owned();
     wait("a server's figures under Consul's names", 2 * SOON, || {
@@ -273,12 +277,14 @@ fn the_log_is_followed() {
         let _ = agent.get("/v1/status/leader");
         if json_follower.is_finished() && text.is_finished() { Ok(()) } else { Err("not yet".to_owned()) }
     });
+
     let line: Value = serde_json::from_str(&json_follower.join().unwrap().unwrap()).unwrap();
     assert_eq!((&line["@level"], &line["@message"]), (&"debug".into(), &"request answered".into()), "{line}");
     let text = text.join().unwrap();
     let line = regex::Regex::new(r" \[DEBUG\] causeway_http(\.\w+)+: request answered: code=200").unwrap();
     assert!(line.is_match(&text), "{text}");
     assert!(!agent.log().contains("request answered"), "the agent's own log keeps its level");
+
     let _ = child.kill();
     let _ = child.wait();
 
@@ -316,6 +322,7 @@ fn each_link_is_shown() {
         if whole && received(link, "Gossip") > 0 { Ok(found) } else { Err(link.to_string()) }
     });
     assert_eq!(before["Gateway"], "dc1-gateway");
+
     let link = chosen(&before, "dc2").unwrap();
     assert_eq!((&link["Transport"], &link["Gateway"]), (&"quic".into(), &"dc2-gateway".into()));
     // On a busy machine TCP may have won the first race, and says so. dc2 dials dc1; the reverse happens only if all links timed out
@@ -325,6 +332,7 @@ fn each_link_is_shown() {
     let dialled = "the other gateway dialled it by quic";
     assert_eq!(ours, link["Reason"] != dialled, "{link}");
     assert!(link["LostPackets"].is_u64() && link["SentPackets"].as_u64() > Some(0), "{link}");
+
     // The two responses are not simultaneous, and the link may have been replaced in between.
     wait("both ends to tell of one link", SOON, || {
         let near = look(gateway, "dc2")?;
@@ -372,6 +380,7 @@ fn each_link_is_shown() {
     for word in ["Links of the gateway dc1-gateway", "dc2-gateway", "quic"] {
         assert!(text.contains(word), "no {word:?} in\n{text}");
     }
+
     // Either side may have dialled the link, as above.
     assert!([dialled, "UDP answer"].iter().any(|reason| text.contains(reason)), "{text}");
     println!("{text}");

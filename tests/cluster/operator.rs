@@ -90,6 +90,7 @@ fn servers_come_go_and_hand_over() {
     assert_eq!(set, (true, "Configuration updated!\n".to_owned()));
     let shown = run(agent(), "operator autopilot get-config").1;
     assert!(shown.contains("MaxTrailingLogs = 600\nMinQuorum = 4\nServerStabilizationTime = 2s\n"), "{shown}");
+
     let stored = wait("the files' config entries to be in the log", SOON, || {
         agent().get("/v1/config/proxy-defaults/global").json().map_err(|e| e.to_string())
     });
@@ -123,6 +124,7 @@ fn servers_come_go_and_hand_over() {
     goes_on(20);
     let moved = run(agent(), &format!("operator raft transfer-leader -id={}", id(federation.node(heir))));
     assert_eq!(moved, (true, "Success\n".to_owned()));
+
     goes_on(20);
     wait("all servers to know the new leader", SOON, || match federation.leader("dc1") {
         leader if leader == heir => Ok(()),
@@ -132,6 +134,7 @@ fn servers_come_go_and_hand_over() {
     writer.join().expect("every write succeeds");
     let keys = agent().get("/v1/kv/handed/?keys").json().unwrap();
     assert_eq!(keys.as_array().unwrap().len() as u64, written.load(Ordering::SeqCst));
+
     let unknown = run(agent(), "operator raft transfer-leader -id=nobody");
     assert!(!unknown.0 && unknown.1.contains("could not find address for server id nobody"), "{unknown:?}");
 
@@ -167,6 +170,7 @@ fn servers_come_go_and_hand_over() {
     let removed = run(agent(), &format!("operator raft remove-peer -address={address}"));
     assert_eq!(removed, (true, format!("Removed peer with address {address:?}\n")));
     voters(agent(), &[heir, &old]);
+
     // A removed server that still runs is added again, by the next leader at the latest. So stop it, as an operator does.
     federation.node_mut("dc1-server-4").kill();
     let agent = || federation.agent("dc1");
@@ -178,6 +182,7 @@ fn servers_come_go_and_hand_over() {
             if fourth.is_none_or(|m| m["Status"] == 4) { Ok(()) } else { Err(format!("{fourth:?}")) }
         });
     }
+
     let again = run(agent(), &format!("operator raft remove-peer -address={address}"));
     assert!(!again.0 && again.1.contains("was not found in the Raft configuration"), "{again:?}");
     let leader = federation.leader("dc1");
@@ -185,6 +190,7 @@ fn servers_come_go_and_hand_over() {
     let leader_id = id(federation.node(&leader));
     let removed = run(agent(), &format!("operator raft remove-peer -id={leader_id}"));
     assert_eq!(removed, (true, format!("Removed peer with id {leader_id:?}\n")));
+
     voters(federation.node(left), &[left]);
     let last = run(federation.node(left), &format!("operator raft remove-peer -id={}", id(federation.node(left))));
     assert!(!last.0 && last.1.contains("no majority is alive"), "{last:?}");

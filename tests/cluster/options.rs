@@ -65,6 +65,7 @@ fn a_reload_takes_up_all_that_consul_reloads_or_nothing() {
         if services(&node) == ["both", "old"] { Ok(()) } else { Err(format!("{:?}", services(&node))) }
     });
     wait("the first watch", SOON, || if touched(&first) > 0 { Ok(()) } else { Err("not run".into()) });
+
     let ttl = |node: &Node| node.dig("one.node.consul.", RecordType::A).map(|reply| reply.ttl);
     wait("the TTL of before", SOON, || match ttl(&node)? {
         Some(5) => Ok(()),
@@ -88,6 +89,7 @@ fn a_reload_takes_up_all_that_consul_reloads_or_nothing() {
         bad[key] = value;
         bad
     };
+
     for (bad, message) in [
         (with("services", json!([{"name": "new"}, {"name": ""}])), "service"),
         (with("checks", json!([{"name": "c2"}])), "check"),
@@ -114,6 +116,7 @@ fn a_reload_takes_up_all_that_consul_reloads_or_nothing() {
         assert!(node.get("/v1/agent/checks").text().contains("\"c1\""), "{message}");
     }
     assert_eq!(touched(&second), 0);
+
     // Invalid JSON, reloaded by signal: the log has the reason.
     fs::write(node.config_path(), "{").unwrap();
     causeway_testkit::harness::signal(node.child.as_ref().unwrap(), "HUP");
@@ -140,11 +143,13 @@ fn a_reload_takes_up_all_that_consul_reloads_or_nothing() {
         let expected = (vec!["both".to_owned(), "new".to_owned()], json!(2), json!("2"), Some(7), true, true);
         if seen == expected { Ok(()) } else { Err(format!("{seen:?}")) }
     });
+
     let ended = touched(&first);
     node.put("/v1/kv/k", "v").ok().unwrap();
     wait("the second watch to see the key", SOON, || if touched(&second) > 1 { Ok(()) } else { Err("not yet".into()) });
     assert_eq!(touched(&first), ended, "the watch of before has ended");
     wait("metrics without it", SOON, || if members(&node)? { Err("still there".into()) } else { Ok(()) });
+
     // A separate reload, since the server may notice a closed connection only after it has accepted the next one. One connection is held,
     // so that the next exceeds the limit: a new one each time, since it may itself be refused for that reason.
     node.write_config(&config(&node, &with("limits", json!({"http_max_conns_per_client": 1}))));
@@ -237,6 +242,7 @@ fn the_logs_files_and_metrics_for_collectors() {
             n => Err(n.to_string()),
         }
     });
+
     // Headers below and above the limit.
     let head = |bytes: usize| {
         let filler = "x".repeat(bytes);
@@ -244,6 +250,7 @@ fn the_logs_files_and_metrics_for_collectors() {
             .code
     };
     assert_eq!((head(4000), head(20_000)), (200, 431));
+
     // `discovery_max_stale` makes discovery reads stale by default.
     assert!(node.get("/v1/catalog/nodes").ok().is_ok());
     // Same host, other data directory: same node ID.
@@ -253,6 +260,7 @@ fn the_logs_files_and_metrics_for_collectors() {
     let gauge = format!("\nsite.{host}.members.servers:1.000000|g\n");
     let mut seen = String::new();
     let mut packet = [0; 65_536];
+
     // Metrics arrive in several packets, one interval after the other.
     wait("both metrics", SOON, || {
         let length = collector.recv(&mut packet).map_err(|e| e.to_string())?;
@@ -260,6 +268,7 @@ fn the_logs_files_and_metrics_for_collectors() {
         if seen.contains("site.kvs.apply") && seen.contains(&gauge) { Ok(()) } else { Err(seen.clone()) }
     });
     assert!(!seen.contains("site.serf") && !seen.contains("consul."), "{seen}");
+
     node.terminate();
     let moved = json!({"disable_host_node_id": false, "data_dir": node.dir.join("other")});
     node.write_config(&config(&node, &moved));
@@ -288,6 +297,7 @@ fn an_agent_calls_no_more_than_it_may_and_a_server_does_no_more() {
         }
     });
     wait("reads, which have no bound", SOON, || server.get("/v1/catalog/nodes").ok().map(drop));
+
     // The agent's own limit, set by a reload.
     let agent = federation.agent("dc1");
     let rate = |limits: Value| {
@@ -295,6 +305,7 @@ fn an_agent_calls_no_more_than_it_may_and_a_server_does_no_more() {
         agent.put("/v1/agent/reload", "").ok().unwrap();
     };
     wait("an answer through the agent", SOON, || agent.get("/v1/catalog/nodes").ok().map(drop));
+
     rate(json!({"rpc_rate": 0.5, "rpc_max_burst": 1}));
     wait("a refused call", SOON, || {
         let answer = agent.get("/v1/catalog/nodes");

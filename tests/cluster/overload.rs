@@ -44,6 +44,7 @@ fn a_greedy_client_starves_nobody() {
         let found = agent.get("/v1/health/service/many").json()?;
         if found.as_array().map_or(0, Vec::len) == INSTANCES { Ok(()) } else { Err("not yet".into()) }
     });
+
     agent.put("/v1/kv/small", "x").ok().unwrap();
     // Each connection requests the service continuously. The requests differ, since equal ones would share a call.
     let stop = Arc::new(AtomicBool::new(false));
@@ -60,6 +61,7 @@ fn a_greedy_client_starves_nobody() {
         n if n > GREEDY_CONNECTIONS => Ok(()),
         n => Err(format!("{n} answers")),
     });
+
     // Responses that the greedy client gets before a modest one gets its own.
     let mut overtaken: Vec<u64> = (0..40)
         .map(|_| {
@@ -72,11 +74,13 @@ fn a_greedy_client_starves_nobody() {
     overtaken.sort_unstable();
     let seen = agent.get("/v1/agent/members").json().unwrap();
     stop.store(true, Ordering::Relaxed);
+
     // Requests in flight then fail.
     drop(federation);
     for thread in threads {
         let _ = thread.join().unwrap();
     }
+
     // Independent of the machine's speed: one turn answers each greedy connection once, and a client with equal priority waits about one
     // turn. Outliers may have waited for the processor.
     let median = overtaken[20];

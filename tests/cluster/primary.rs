@@ -35,6 +35,7 @@ fn the_primary_is_moved_by_a_command_and_nothing_is_lost() {
     let two = federation.agent("dc2");
     let (_, reader) = token(one, &root, "reader", "operator = \"write\" acl = \"read\"", &json!({}));
     wait("the copy", SOON, || get(two, "/v1/agent/members", &reader).ok().map(drop));
+
     for (to, reason) in [("dc9", "dc9"), ("", "-to")] {
         let (done, report) = move_to(one, &root, to, &[]);
         assert!(!done && report.contains(reason), "{report}");
@@ -122,6 +123,7 @@ fn the_primary_is_moved_by_a_command_and_nothing_is_lost() {
             false => Err(format!("{} and {}; {missing} are missing, {left} came back", here.len(), there.len())),
         }
     });
+
     // Replication starts a new term with each move.
     let report = wait("replication to run", SOON, || {
         let report = primary(one, &root)?.1;
@@ -133,6 +135,7 @@ fn the_primary_is_moved_by_a_command_and_nothing_is_lost() {
         let metrics = get(federation.node("dc1-server-1"), "/v1/agent/metrics?format=prometheus", &root).ok()?.text();
         if metrics.contains("causeway_acl_replication_lag_seconds") { Ok(()) } else { Err("none".to_owned()) }
     });
+
     // No datacenter accepts a second bootstrap.
     for node in [one, two] {
         assert_ne!(node.request("PUT", "/v1/acl/bootstrap", "", "").code, 200);
@@ -149,6 +152,7 @@ fn the_primary_is_moved_by_a_command_and_nothing_is_lost() {
         (a, b) if a == "dc2" && b == "dc2" => Ok(()),
         other => Err(format!("{other:?}")),
     });
+
     let (_, late) = token(one, &root, "late", "key_prefix \"\" { policy = \"write\" }", &json!({}));
     wait("a token of dc1, made at the primary", SOON, || two.request("PUT", "/v1/kv/a", &late, "1").ok().map(drop));
 
@@ -160,6 +164,7 @@ fn the_primary_is_moved_by_a_command_and_nothing_is_lost() {
     let (done, report) = move_to(one, &root, "dc1", &[]);
     assert!(!done, "{report}");
     assert_eq!(primary(one, &root).unwrap().0, "dc2", "nothing was changed");
+
     let body = json!({ "Description": "alone" }).to_string();
     assert_ne!(one.request("PUT", "/v1/acl/token", &root, &body).code, 200);
     let (done, report) = move_to(one, &root, "dc1", &["-force"]);

@@ -51,6 +51,7 @@ fn a_client_finds_what_it_registered_as_soon_as_it_is_answered() {
             assert_eq!(seen(agent, &service), [0, 0, 0], "{service} is deregistered");
         }
     }
+
     put(agent, "/v1/agent/maintenance?enable=true", &Value::Null);
     assert_eq!(seen(agent, "own-1"), [1, 0, 0], "the node is in maintenance");
     put(agent, "/v1/agent/maintenance?enable=false", &Value::Null);

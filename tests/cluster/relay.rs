@@ -74,6 +74,7 @@ fn spokes_answer_each_other_through_the_hub() {
         let answer = two.get("/v1/kv/where?raw&dc=dc3");
         if answer.code == 500 { Ok(()) } else { Err(format!("{}", answer.code)) }
     });
+
     federation.node_mut("dc1-gateway").start();
     let two = federation.agent("dc2");
     wait("the spokes to be linked again", SOON, || match two.get("/v1/kv/where?raw&dc=dc3") {
@@ -104,6 +105,7 @@ fn each_cable_is_pulled_in_turn() {
         let service = json!({"Name": format!("{dc}-web"), "Address": "127.0.0.9", "Port": 80}).to_string();
         federation.agent(dc).put("/v1/agent/service/register", &service).ok().unwrap();
     }
+
     let answers = |from: &str, to: &str| {
         let found = key(from, to);
         let ports = name(from, to)?.ports();
@@ -121,6 +123,7 @@ fn each_cable_is_pulled_in_turn() {
         }
     };
     all("at the start");
+
     for (cable, cut) in cables.iter().zip(["dc2", "dc3"]) {
         let other = if cut == "dc2" { "dc3" } else { "dc2" };
         cable.blackout(true);

@@ -55,6 +55,7 @@ fn certificates_renew_themselves() {
         node.start();
     }
     federation.settle();
+
     for (files, key) in &all {
         wait("a renewed certificate", SOON, || {
             let material = Material::load(files.clone(), "consul").map_err(|e| e.to_string())?;
@@ -63,6 +64,7 @@ fn certificates_renew_themselves() {
         });
         assert_eq!(&fs::read_to_string(files.key.as_ref().unwrap()).unwrap(), key, "the key stays");
     }
+
     federation.settle();
 
     // Without the CA key file, a reload keeps the loaded key, and the next start goes on without it.
@@ -79,6 +81,7 @@ fn certificates_renew_themselves() {
         (true, _) => Ok(()),
         (false, output) => Err(output),
     });
+
     gateway.terminate();
     gateway.start();
     federation.settle();

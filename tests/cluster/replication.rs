@@ -68,12 +68,14 @@ fn a_prefix_is_copied_one_way() {
     let entry = federation.agent("dc1").get("/v1/kv/from-dc2/007").json().unwrap();
     assert_eq!((&entry[0]["Value"], &entry[0]["Flags"]), (&json!("dg=="), &json!(7)));
     assert_eq!(federation.agent("dc1").get("/v1/kv/own").code, 404);
+
     source("/v1/kv/shared/007", "new");
     println!("a change arrived after {:?}", arrives(&federation, "from-dc2/007", Some("new")));
     federation.agent("dc2").put("/v1/kv/shared/x", "1").ok().unwrap();
     arrives(&federation, "from-dc2/x", Some("1"));
     let gone = causeway_testkit::harness::http::request(federation.agent("dc2").http, "DELETE", "/v1/kv/shared/x", b"");
     assert_eq!(gone.code, 200);
+
     arrives(&federation, "from-dc2/x", None);
 
     // Replicated keys cannot be written by any request.
@@ -85,6 +87,7 @@ fn a_prefix_is_copied_one_way() {
         refused.code,
         refused.text()
     );
+
     for path in ["/v1/kv/from-dc2/007", "/v1/kv/from?recurse", "/v1/kv/?recurse"] {
         assert_eq!(causeway_testkit::harness::http::request(dc1.http, "DELETE", path, b"").code, 500, "{path}");
     }
@@ -102,6 +105,7 @@ fn a_prefix_is_copied_one_way() {
     });
     assert_eq!((&next["Written"], &next["Deleted"], &next["Keys"]), (&json!(0), &json!(0), &json!(100)), "{next}");
     assert_eq!(federation.agent("dc1").get("/v1/kv/from-dc2/050").json().unwrap(), before);
+
     federation.agent("dc2").put("/v1/kv/shared/late", "2").ok().unwrap();
     arrives(&federation, "from-dc2/late", Some("2"));
 
@@ -112,6 +116,7 @@ fn a_prefix_is_copied_one_way() {
         let cut = copy(&federation, "dc1", "behind");
         if cut["Error"].as_str().is_some_and(|error| !error.is_empty()) { Ok(()) } else { Err(cut.to_string()) }
     });
+
     let lag = |federation: &Federation| {
         federation.agent("dc1").get("/v1/internal/replication").json().map(|c| c[0]["LagMs"].as_u64().unwrap_or(0))
     };
@@ -120,6 +125,7 @@ fn a_prefix_is_copied_one_way() {
         now if now > then + 1000 => Ok(()),
         now => Err(format!("{now} ms")),
     });
+
     federation.agent("dc2").put("/v1/kv/shared/meanwhile", "3").ok().unwrap();
     federation.node_mut("dc2-gateway").start();
     println!("written while cut off, there after {:?}", arrives(&federation, "from-dc2/meanwhile", Some("3")));
@@ -183,6 +189,7 @@ fn prepared_queries_of_the_primary_are_known_elsewhere() {
         made.json().unwrap()["ID"].as_str().unwrap().to_owned()
     };
     let query = |ttl: &str| json!({"Name": "geo", "Service": {"Service": "consul"}, "DNS": {"TTL": ttl}});
+
     // The query `geo` at dc2: its TTL, and the datacenter it was replicated from.
     let known = |ttl: &str, from: &Value| {
         let began = Instant::now();
@@ -212,6 +219,7 @@ fn prepared_queries_of_the_primary_are_known_elsewhere() {
     assert_eq!(refused.code, 500);
     assert!(refused.text().contains("is copied from dc1"), "{}", refused.text());
     assert_eq!(causeway_testkit::harness::http::request(copy.http, "DELETE", &path, b"").code, 500);
+
     copy.put(&format!("{path}?dc=dc1"), &query("8s").to_string()).ok().unwrap();
     known("8s", &json!("dc1"));
 
@@ -222,6 +230,7 @@ fn prepared_queries_of_the_primary_are_known_elsewhere() {
         causeway_testkit::harness::http::request(copy.http, "DELETE", &format!("/v1/query/{own}"), b"").code,
         200
     );
+
     known("8s", &json!("dc1"));
     assert_eq!(causeway_testkit::harness::http::request(primary.http, "DELETE", &path, b"").code, 200);
     wait("the copy to go", SOON, || match copy.get("/v1/query").json()? {

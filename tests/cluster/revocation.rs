@@ -70,6 +70,7 @@ fn whoever_shows_a_revoked_certificate_is_cut_off_and_nobody_else() {
     let [taken, valid] = files.each_ref().map(|(cert, key)| TlsClient::showing(&ca, cert, key));
     let mut revoked_connection = taken.call(server.wan).unwrap();
     let mut well = valid.call(server.wan).unwrap();
+
     // A blocking query of an agent whose certificate gets revoked.
     assert_eq!(agent.put("/v1/kv/a", "1").code, 200);
     let port = agent.http;
@@ -96,6 +97,7 @@ fn whoever_shows_a_revoked_certificate_is_cut_off_and_nobody_else() {
         500 => Ok(()),
         code => Err(code.to_string()),
     });
+
     let end = service.read(&mut [0]).map_err(|e| e.kind());
     assert_eq!(end, Err(ErrorKind::ConnectionReset), "a program of dc2 stayed connected");
     assert_eq!(other.get("/v1/kv/a").code, 404, "dc2 itself goes on");

@@ -130,6 +130,7 @@ fn a_rolling_restart_fails_no_write_that_is_asked_for_twice() {
     let before = wait("the term", SOON, || stat(federation.node("dc1-server-1"), "term"));
     let mut left = BTreeSet::from(["dc1-server-1", "dc1-server-2", "dc1-server-3"]);
     let mut handed = 0;
+
     // The leader first, each time: the hardest case.
     while !left.is_empty() {
         let leader = federation.leader("dc1");
@@ -143,6 +144,7 @@ fn a_rolling_restart_fails_no_write_that_is_asked_for_twice() {
         well(federation.agent("dc1"));
         load.goes_on(20);
     }
+
     // The server that was restarted last may not accept HTTP requests yet.
     let after = wait("the term", SOON, || stat(federation.node("dc1-server-1"), "term"));
     let (written, retried) = load.end(federation.agent("dc1"));
@@ -160,6 +162,7 @@ fn a_server_that_was_away_catches_up_under_load() {
     let load = Load::start(federation.agent("dc1").http, 4);
     load.goes_on(20);
     federation.node_mut(away).kill();
+
     // More entries than the leader keeps in its log, so that the follower needs a snapshot.
     let has = wait("the last index", SOON, || stat(federation.node(&leader), "last_log_index"));
     load.goes_on(300);
@@ -167,6 +170,7 @@ fn a_server_that_was_away_catches_up_under_load() {
         index if index > has + 10 => Ok(()),
         index => Err(format!("a snapshot up to {index}, and the follower has up to {has}")),
     });
+
     restart(federation.node_mut(away));
     well(federation.agent("dc1"));
     load.goes_on(50);

@@ -49,10 +49,12 @@ fn secrets_of_all_datacenters_are_replaced_from_one_place() {
     let create = format!("causeway federation create dc1={}:8443 dc2={}:8443", ip(11), ip(12));
     let made = shell(&bin, &one, &create).output().unwrap();
     assert!(made.status.success(), "{}", printed(&made));
+
     fs::rename(one.join("dc2"), two.join("dc2")).unwrap();
     let first = Running::start(&bin, &one, "causeway agent -config-dir dc1");
     let second = Running::start(&bin, &two, "causeway agent -config-dir dc2");
     let cli = |line: &str| shell(&bin, &one, &format!(". dc1/env && {line}")).output().unwrap();
+
     // Repeats a command until it succeeds: after any interruption it continues where it stopped.
     let run = |line: &str| {
         wait(line, SOON, || match cli(line) {
@@ -64,6 +66,7 @@ fn secrets_of_all_datacenters_are_replaced_from_one_place() {
     works();
     let web = agent(&bin, &one, &dir.0, &ip(13), &|line| printed(&cli(line)));
     run("causeway catalog nodes -service web | grep web-1");
+
     // As docs/deploying.md describes.
     for line in documented_text("To publish all services and nodes:\n\n```sh\n", "\n```").lines() {
         run(line);
@@ -108,6 +111,7 @@ fn secrets_of_all_datacenters_are_replaced_from_one_place() {
             text => Err(text),
         });
     }
+
     works();
 
     let files = ["consul-agent-ca.pem", "consul-agent-ca-key.pem"].map(|name| folders[0].join(name));
@@ -118,6 +122,7 @@ fn secrets_of_all_datacenters_are_replaced_from_one_place() {
     works();
     run("causeway catalog nodes -service web | grep web-1");
     run("causeway federation token create -datacenter dc3");
+
     // The old tokens were not created again either.
     let tokens = run("causeway acl token list");
     assert_eq!(tokens.matches("Initial Management Token").count(), 1, "{tokens}");
@@ -208,6 +213,7 @@ fn nobody_loses_what_it_needs_by_a_rotation() {
     ] {
         fs::copy(datacenter.dir.0.join("dc1").join(from), place.join(to)).unwrap();
     }
+
     let shares = datacenter.machine("web-1", &token, &serde_json::json!({})).join("agent/agent.json");
     let gate = datacenter.launch("gate-1", &gateway);
     let mut web = datacenter.launch("web-1", &agent);
@@ -225,6 +231,7 @@ fn nobody_loses_what_it_needs_by_a_rotation() {
         other => Err(format!("{other:?}\n{}", gate.log())),
     });
     assert!(output.contains("Its old tokens stay valid"), "{output}");
+
     let still =
         format!("unset CONSUL_HTTP_TOKEN_FILE; CONSUL_HTTP_TOKEN={} causeway catalog nodes", token.as_str().unwrap());
     assert!(datacenter.run(&still).contains("web-1"), "its token is as good as before");
@@ -272,6 +279,7 @@ fn an_authority_whose_key_is_kept_elsewhere_is_replaced_as_the_command_says() {
     let lines: Vec<&str> = output.lines().map(str::trim).collect();
     let flags = lines.iter().find(|line| line.starts_with("-ca ")).unwrap().replace("-key ", "-key ../");
     let mut count = 0;
+
     for pair in lines.windows(2).filter(|pair| pair[0].starts_with("causeway tls cert create")) {
         let out = shell(&datacenter.bin, &made, &format!("{} {flags}", pair[0])).output().unwrap();
         assert!(out.status.success(), "{}", printed(&out));
@@ -284,6 +292,7 @@ fn an_authority_whose_key_is_kept_elsewhere_is_replaced_as_the_command_says() {
         }
     }
     assert_eq!(count, 6, "of the server, the gateway and the command line, with their keys: {output}");
+
     let done = datacenter.run(rotate);
     assert!(done.contains("dc1: 1 members trust the new authority alone"), "{done}");
     datacenter.run("causeway kv get hello");
@@ -329,6 +338,7 @@ fn a_gateway_that_holds_up_the_rotation_says_so_at_once() {
         text if text.contains("Configuration reload triggered") => Ok(()),
         text => Err(text),
     });
+
     let ended = wait("the rotation to end", 3 * SOON, || {
         rotation.ended().ok_or_else(|| format!("{}\n{}", rotation.log(), second.log()))
     });

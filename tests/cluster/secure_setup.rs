@@ -102,6 +102,7 @@ fn five_lines_of_the_readme_let_nobody_in_who_does_not_belong() {
     let names = fs::read_dir(one.join("dc1")).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
     let unused: Vec<String> = names.filter(|name| name.ends_with(".pem") && !settings.contains(name)).collect();
     assert!(unused.is_empty(), "neither the settings nor `env` name {unused:?}");
+
     fs::rename(one.join("dc2"), two.join("dc2")).unwrap();
     let _secondary = Running::start(&bin, &two, second);
     // Before its first link dc2 knows no token, and is told how to find out why there is none.
@@ -111,6 +112,7 @@ fn five_lines_of_the_readme_let_nobody_in_who_does_not_belong() {
         text => Err(text),
     });
     assert!(refused.contains(doctor), "{refused}");
+
     let alone = run(&two, &format!("{doctor} dc2"));
     let text = printed(&alone);
     assert!(alone.status.code() == Some(2) && text.contains(&at(1)) && text.contains("no gateway listens"), "{text}");
@@ -119,6 +121,7 @@ fn five_lines_of_the_readme_let_nobody_in_who_does_not_belong() {
         out if out.status.success() => Ok(()),
         out => Err(printed(&out)),
     });
+
     let done = wait("the last line", SOON, || match run(&one, &format!("{env} && {last}")) {
         out if out.status.success() => Ok(printed(&out)),
         out => Err(format!("{}\n{}", printed(&out), primary.log())),
@@ -137,6 +140,7 @@ fn five_lines_of_the_readme_let_nobody_in_who_does_not_belong() {
         text if text == "world\n" => Ok(()),
         text => Err(text),
     });
+
     let elsewhere = format!("bash -c '. {}/dc2/env && causeway kv get hello'", two.display());
     assert_eq!(printed(&run(&strange, &elsewhere)), "world\n", "from another directory");
     // An unknown token, then none.
@@ -146,12 +150,14 @@ fn five_lines_of_the_readme_let_nobody_in_who_does_not_belong() {
         "{:?}",
         request(made_up)
     );
+
     let none = "unset CONSUL_HTTP_TOKEN_FILE;";
     assert!(
         request(none).iter().all(|text| text.contains("403") && text.contains("Permission denied")),
         "{:?}",
         request(none)
     );
+
     // No certificate, then one of another authority. Plain HTTP is closed.
     let made = run(&strange, &format!("causeway federation create dc3={} dc1={}", at(4), at(1)));
     assert!(made.status.success(), "{}", printed(&made));
@@ -163,6 +169,7 @@ fn five_lines_of_the_readme_let_nobody_in_who_does_not_belong() {
             assert!(!text.contains("world") && !text.contains("403") && text.contains("ertificate"), "{how}: {text}");
         }
     }
+
     for host in [1, 2] {
         let clear: SocketAddr = format!("{}:8500", ip(host)).parse().unwrap();
         assert!(TcpStream::connect(clear).is_err(), "HTTP in clear at {clear}");
@@ -175,6 +182,7 @@ fn five_lines_of_the_readme_let_nobody_in_who_does_not_belong() {
         &format!("causeway agent -config-dir agent -node stranger -bind {0} -client {0}", ip(3)),
     );
     let _other_site = Running::start(&bin, &strange, "causeway agent -config-dir dc3");
+
     // Meanwhile a legitimate agent joins, with its directory and a token.
     let agents = self::agent(&bin, &one, &dir.0, &ip(5), &|line| printed(&here(&one, "dc1", line)));
     for list in ["causeway catalog nodes", "causeway members"] {
@@ -194,6 +202,7 @@ fn five_lines_of_the_readme_let_nobody_in_who_does_not_belong() {
             text => Err(text),
         }
     });
+
     let members = printed(&here(&one, "dc1", "causeway members"));
     assert!(!members.contains(&ip(3)) && members.contains(&ip(1)), "{members}");
     let datacenters = printed(&here(&one, "dc1", "causeway federation list"));

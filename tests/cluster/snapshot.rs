@@ -47,6 +47,7 @@ fn what_was_saved_comes_back() {
     let dir = causeway_testkit::harness::Dir::new("snapshot-files");
     let file = |name: &str| dir.0.join(name).to_str().expect("a path of ours").to_owned();
     let put = |path: &str, body: &str| federation.agent("dc1").put(path, body).ok().map(|_| ()).unwrap();
+
     // Larger than one chunk, and incompressible.
     let value = |i: u64| {
         (0..20_000_u64)
@@ -83,6 +84,7 @@ fn what_was_saved_comes_back() {
         let (done, text) = outcome(&run(federation.agent("dc1"), &["snapshot", "restore", &file(name)]));
         assert!(!done && text.contains("Unexpected response code: 500 (fail"), "{name}: {text}");
     }
+
     everywhere(&federation, "dc1", "kept", Some("after"));
 
     // A blocking query returns when a restore changes its key. It returns at once if the index went backwards, as in Consul.
@@ -93,6 +95,7 @@ fn what_was_saved_comes_back() {
         std::thread::spawn(move || http::request(port, "GET", &format!("/v1/kv/kept?index={now}&wait=10m"), b""));
     let restored = outcome(&run(federation.agent("dc1"), &["snapshot", "restore", &file("a.snap")]));
     assert_eq!(restored, (true, "Restored snapshot\n".to_owned()));
+
     let woken = waiting.join().unwrap();
     assert_eq!(woken.json().unwrap()[0]["Value"], "YmVmb3Jl");
     everywhere(&federation, "dc1", "kept", Some("before"));
@@ -100,6 +103,7 @@ fn what_was_saved_comes_back() {
     everywhere(&federation, "dc1", "large/99", Some(&value(99)));
     let entry = federation.agent("dc1").get("/v1/kv/kept").json().unwrap();
     assert_eq!(entry[0]["ModifyIndex"], index, "what a client remembers for check-and-set holds");
+
     let db = federation.agent("dc1").get("/v1/catalog/service/db").json().unwrap();
     assert_eq!(db[0]["Node"], "outside");
 
@@ -111,6 +115,7 @@ fn what_was_saved_comes_back() {
         .unwrap();
     federation.nodes[victim].kill();
     wait("a leader without it", SOON, || federation.agent("dc1").put("/v1/kv/kept", "later").ok().map(|_| ()));
+
     let restored = outcome(&run(federation.agent("dc1"), &["snapshot", "restore", &file("a.snap")]));
     assert_eq!(restored, (true, "Restored snapshot\n".to_owned()));
     federation.nodes[victim].start();
@@ -127,6 +132,7 @@ fn what_was_saved_comes_back() {
         node.write_config(&config);
         node.put("/v1/agent/reload", "").ok().unwrap();
     }
+
     let restored = outcome(&run(agent, &["snapshot", "restore", "-datacenter=dc2", &file("a.snap")]));
     assert_eq!(restored, (true, "Restored snapshot\n".to_owned()));
     everywhere(&federation, "dc2", "kept", Some("before"));

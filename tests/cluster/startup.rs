@@ -119,6 +119,7 @@ fn systemd_is_told_when_the_agent_is_ready_and_when_it_stops() {
         .spawn()
         .unwrap();
     assert_eq!(notification(), "READY=1");
+
     let http = base_port(&config, "http");
     std::net::TcpStream::connect(("127.0.0.1", http)).expect("the API listens once systemd is told so");
     drop(child.stdin.take());
@@ -238,6 +239,7 @@ fn configurations_from_the_field_work() {
     }
     let out = Command::new(causeway()).arg("validate").arg(&config).output().unwrap();
     assert!(out.status.success(), "{}", String::from_utf8_lossy(&out.stderr));
+
     let mut node = causeway_testkit::harness::Node::new("field", "foo", Part::Agent, &dir.0);
     let http = node.http.to_string();
     let dns = node.dns.to_string();
@@ -307,6 +309,7 @@ fn scripts_run_only_where_the_configuration_says_so() {
     node.write_config(&of(&node, local));
     node.start_quietly();
     wait("the check's first run", SOON, || if ran.exists() { Ok(()) } else { Err("not yet".into()) });
+
     // Checks start before the API accepts requests.
     wait("the API", SOON, || node.get("/v1/agent/self").ok().map(|_| ()));
     let body = json!({"Name": "api", "Args": touch, "Interval": "100ms"}).to_string();
@@ -318,6 +321,7 @@ fn scripts_run_only_where_the_configuration_says_so() {
         assert!(refused.code == 500 && refused.text().contains(text), "{path}: {} {}", refused.code, refused.text());
     }
     assert_eq!(node.get("/v1/agent/services").text().trim(), "{}", "nothing was registered");
+
     node.terminate();
     node.write_config(&of(&node, json!({"enable_script_checks": true})));
     node.start_quietly();

@@ -180,6 +180,7 @@ fn a_reload_takes_up_tls_and_drops_no_connection() {
     change(server, &json!({"tls_min_version": "tls12", "tls_cipher_suites": "TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305"}));
     signal(server.child.as_ref().unwrap(), "HUP");
     wait("the suites of TLS 1.2", SOON, || chacha().call(https).map(drop));
+
     refused(aes().call(https), "a suite that is not in tls_cipher_suites");
     change(server, &json!({"tls_cipher_suites": ""}));
     let address = format!("127.0.0.1:{}", server.http);
@@ -208,6 +209,7 @@ fn a_reload_takes_up_tls_and_drops_no_connection() {
     change(server, &json!({"cert_file": second, "key_file": second_key}));
     server.put("/v1/agent/reload", "").ok().unwrap();
     assert_eq!(anyone().call(https).unwrap().shown(), der(&second));
+
     let apart =
         json!({"internal_rpc": {"verify_incoming": true}, "https": {"cert_file": client, "key_file": client_key}});
     change(server, &json!({"tls": apart}));
@@ -240,6 +242,7 @@ fn a_reload_takes_up_tls_and_drops_no_connection() {
         }
         assert_eq!(agent.get("/v1/kv/waits?raw&consistent").text(), "1");
     }
+
     refused(known().call(https), "a certificate of the authority that went");
     let new_client = next.join("dc1-client-consul-0.pem");
     let new_key = next.join("dc1-client-consul-0-key.pem");
@@ -266,6 +269,7 @@ fn a_reload_takes_up_tls_and_drops_no_connection() {
         refused(TlsClient { ca: &new_ca, ..anyone() }.call(https), "verify_incoming of a refused file");
         of_new().call(https).unwrap();
     }
+
     // Switching TLS on or off needs a restart, and the log says so.
     server.write_config(&good);
     change(server, &json!({"ca_file": "", "cert_file": "", "key_file": "", "verify_incoming": false}));

@@ -74,6 +74,7 @@ fn programs_connect_to_services_that_another_datacenter_exports() {
         let body = json!({"Name": name, "Address": "127.0.0.1", "Port": port});
         federation.agent("dc2").put("/v1/agent/service/register", &body.to_string()).ok().unwrap();
     }
+
     let near = federation.agent("dc1");
     assert_eq!(resolved(near, "db.service.dc2.consul.", false), Ipv4Addr::LOCALHOST, "as in Consul");
 
@@ -85,6 +86,7 @@ fn programs_connect_to_services_that_another_datacenter_exports() {
     assert!(TcpStream::connect((at, port.wrapping_add(1))).is_err(), "only the service's own port");
     assert_eq!(resolved(near, "db.virtual.dc2.consul.", true), at);
     assert!(address(near, "web.virtual.dc2.consul.").is_err(), "not exported");
+
     for (path, key) in [("health", "/0/Service/TaggedAddresses"), ("catalog", "/0/ServiceTaggedAddresses")] {
         wait("the virtual address by HTTP", SOON, || {
             let found = near.get(&format!("/v1/{path}/service/db?dc=dc2")).json()?;
@@ -158,6 +160,7 @@ fn programs_connect_to_services_that_another_datacenter_exports() {
         stream.read_exact(&mut answer).unwrap();
         assert_eq!(&answer, b"meanwhile");
     }
+
     echo(&mut stream, b"after").unwrap();
 
     // A node has a virtual address of its own with all exported ports, and keeps it when the agent restarts.
@@ -174,6 +177,7 @@ fn programs_connect_to_services_that_another_datacenter_exports() {
         stream.set_read_timeout(Some(SOON)).unwrap();
         echo(&mut stream, b"join again").map_err(|e| e.to_string())
     });
+
     let mut stream = wait("the service's address", SOON, || {
         let mut stream = TcpStream::connect((at, port)).map_err(|e| e.to_string())?;
         stream.set_read_timeout(Some(SOON)).unwrap();
@@ -189,6 +193,7 @@ fn programs_connect_to_services_that_another_datacenter_exports() {
         Err(error) if error.kind() == ErrorKind::ConnectionRefused => Ok(()),
         other => Err(format!("{other:?}")),
     });
+
     resolved(near, "db.service.dc2.consul.", false);
 
     // Without a healthy instance, connections are refused at once instead of accepted and dropped.

@@ -280,6 +280,7 @@ fn what_is_registered_beside_an_earlier_release_is_whole_after_its_upgrade() {
     let named = r#""Ports": [{"Name": "http", "Port": 80, "Default": true}]"#;
     let agent = federation.agent("dc1");
     assert_eq!(agent.put("/v1/agent/service/register", &format!(r#"{{"Name": "web", {named}}}"#)).code, 200);
+
     has_ports(&federation, 0);
     let by_hand = format!(r#"{{"Node": "n", "Address": "192.0.2.1", "Service": {{"Service": "db", {named}}}}}"#);
     let reduced = agent.put("/v1/catalog/register", &by_hand);
@@ -329,6 +330,7 @@ fn nodes_are_upgraded_one_by_one_and_back_under_load() {
     fill(&federation);
     let dc2 = federation.agent("dc2");
     assert_eq!(dc2.put("/v1/agent/service/register", r#"{"Name": "web", "Port": 81}"#).code, 200);
+
     web(federation.agent("dc1"), "dc2");
 
     for (name, program) in [("up", None), ("back", Some(program))] {

@@ -67,6 +67,7 @@ fn remote_answers_cost_one_stream_come_in_one_way_and_go_on_through_a_cut() {
     let mut federation = Federation::prepare("views", 2, 1);
     let target = SocketAddr::from(([127, 0, 0, 1], federation.node("dc1-gateway").wan));
     let wan = runtime.block_on(Wan::to(target));
+
     // dc2 can only dial out, and only through the WAN emulator.
     federation.node("dc1-gateway").edit_config(|c| c["gateway"]["advertise"] = json!([wan.addr.to_string()]));
     federation.node("dc2-gateway").edit_config(|c| {
@@ -91,6 +92,7 @@ fn remote_answers_cost_one_stream_come_in_one_way_and_go_on_through_a_cut() {
             }
         });
     }
+
     let gateway = federation.node("dc1-gateway");
     wait("views shared at the gateway", SOON, || {
         let views = metric(gateway, "causeway_gateway_views ");
@@ -134,6 +136,7 @@ fn remote_answers_cost_one_stream_come_in_one_way_and_go_on_through_a_cut() {
             here.get(&format!("{WEB_PATH}&stale")).header("x-causeway-view-age").unwrap_or("0").parse().unwrap();
         if age >= 3000 { Ok(()) } else { Err(format!("{age} ms")) }
     });
+
     let over = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let ends = StopOnDrop(&over);
@@ -155,6 +158,7 @@ fn remote_answers_cost_one_stream_come_in_one_way_and_go_on_through_a_cut() {
         });
         drop(ends);
     });
+
     for path in
         [format!("{WEB_PATH}&stale"), "/v1/catalog/service/web?dc=dc2&stale".into(), format!("{WEB_PATH}&cached")]
     {
@@ -171,10 +175,12 @@ fn remote_answers_cost_one_stream_come_in_one_way_and_go_on_through_a_cut() {
             other => Err(format!("{other:?}")),
         });
     }
+
     let response = dig(here, "web.service.dc2.consul.").unwrap();
     let (code, reason) = response.ede.unwrap();
     assert_eq!((response.code, response.ttls.len(), code), (ResponseCode::NoError, 2, 3), "{reason}");
     assert!(response.ttls.iter().all(|ttl| *ttl <= 30) && reason.contains("last heard from"), "{reason}");
+
     // An agent that starts now gets the views of the other agents.
     let mut late = super::identity::another(&federation, "late", "dc1-late", &json!({}));
     late.start_quietly();
@@ -183,6 +189,7 @@ fn remote_answers_cost_one_stream_come_in_one_way_and_go_on_through_a_cut() {
         response => Err(format!("{} {:?}", response.code, response.ede)),
     });
     assert_eq!(response.ede.map(|(code, _)| code), Some(3));
+
     late.kill();
     wait("the age among the metrics", SOON, || {
         match metric(here, "causeway_views_oldest_age_seconds{datacenter=\"dc2\"}") {
@@ -200,6 +207,7 @@ fn remote_answers_cost_one_stream_come_in_one_way_and_go_on_through_a_cut() {
     });
     assert_eq!(old.header("x-causeway-reason"), Some("unreachable"));
     assert!(old.text().contains("stale_if_unreachable"), "{}", old.text());
+
     let response = dig(here, "web.service.dc2.consul.").unwrap();
     assert_eq!((response.code, response.ede.map(|(code, _)| code)), (ResponseCode::ServFail, Some(23)));
     here.edit_config(|c| c["federation"] = json!({"stale_if_unreachable": "72h"}));
@@ -235,6 +243,7 @@ fn a_frozen_datacenter_costs_the_others_nothing() {
             response => Err(format!("{}", response.code)),
         });
     }
+
     let near: Vec<&Node> = federation.nodes.iter().filter(|n| n.dc == "dc1").collect();
     let frozen = federation.node("dc2-server-1");
     // Local names are answered throughout.
@@ -255,12 +264,14 @@ fn a_frozen_datacenter_costs_the_others_nothing() {
             calls.into_iter().map(|c| c.join().unwrap()).collect()
         })
     };
+
     // A first round, so that the second one measures growth without warm-up.
     let answers = flood(150);
     assert!(answers.iter().all(|(code, _)| *code == 404), "{answers:?}");
     let before: Vec<u64> = near.iter().map(|n| resident_kib(n)).collect();
     let child = frozen.child.as_ref().unwrap();
     causeway_testkit::harness::signal(child, "STOP");
+
     // A thread stops when it is next scheduled.
     wait("every thread to stand still", SOON, || {
         let Ok(threads) = std::fs::read_dir(format!("/proc/{}/task", child.id())) else { return Ok(()) };
@@ -270,6 +281,7 @@ fn a_frozen_datacenter_costs_the_others_nothing() {
         });
         if runs { Err("not yet".into()) } else { Ok(()) }
     });
+
     let answers = flood(150);
     let after: Vec<u64> = near.iter().map(|n| resident_kib(n)).collect();
     // The remote view is still served, although the server went silent.
@@ -307,6 +319,7 @@ fn without_a_quorum_here_remote_and_cached_reads_go_on() {
             reply => Err(format!("{reply:?}")),
         }
     });
+
     federation.node_mut(&leader).kill();
     let here = federation.agent("dc1");
     wait("the quorum to be lost", SOON, || {
@@ -315,6 +328,7 @@ fn without_a_quorum_here_remote_and_cached_reads_go_on() {
         let lost = answer.code == 500 && answer.text().contains("leader");
         if lost { Ok(()) } else { Err(format!("{} {}", answer.code, answer.text())) }
     });
+
     // Remote reads: current, cold and warm. Local reads: only stale ones.
     assert_eq!(here.get("/v1/kv/a?dc=dc2").code, 404);
     assert_eq!(
@@ -323,6 +337,7 @@ fn without_a_quorum_here_remote_and_cached_reads_go_on() {
     );
     assert_eq!(here.lookup("consul.service.dc2.consul.", RecordType::SRV).answers.len(), 2);
     assert!(!here.dig("consul.service.consul.", RecordType::A).unwrap().answers.is_empty());
+
     for path in ["/v1/health/service/consul?stale", "/v1/health/service/consul?cached", "/v1/kv/a?stale"] {
         let answer = here.get(path);
         assert!(matches!(answer.code, 200 | 404), "{path}: {} {}", answer.code, answer.text());

@@ -110,6 +110,7 @@ fn handlers_run_when_something_changes() {
             .and_then(|t| if t.ends_with("null\n") { Ok(()) } else { Err(t) })
     });
     assert!(agent.put("/v1/kv/app/x", "hello").ok().is_ok());
+
     let value = last("the key", &file("key"), |v| v["Value"] == "aGVsbG8=");
     let text = fs::read_to_string(file("key")).unwrap();
     let index = text.lines().rev().nth(1).unwrap();
@@ -131,6 +132,7 @@ fn handlers_run_when_something_changes() {
     }
     assert_eq!(body, Value::Null);
     assert!(agent.put("/v1/kv/web/1", "a").ok().is_ok());
+
     let (_, body) = requests.recv_timeout(SOON).unwrap();
     assert_eq!((&body[0]["Key"], &body[0]["Value"]), (&json!("web/1"), &json!("YQ==")));
 
@@ -148,6 +150,7 @@ fn handlers_run_when_something_changes() {
         text.strip_suffix('\n').and_then(|pid| pid.parse::<u32>().ok()).ok_or(text)
     });
     agent.put("/v1/kv/app/x", "unseen");
+
     // An invalid watch is refused and changes nothing.
     watches(agent, &[json!({"type": "key", "args": ["true"]})]);
     let refused = agent.put("/v1/agent/reload", "");
@@ -194,10 +197,12 @@ fn the_command() {
         (out.status.code(), printed(&out))
     };
     assert_eq!(run(&["-type", "key", "-key", "a"]), (Some(0), "null\n".into()));
+
     agent.put("/v1/kv/a", "x<y");
     let (code, text) = run(&["-type", "key", "-key", "a"]);
     assert!(code == Some(0) && text.starts_with("{\n    \"Key\": \"a\",\n    \"CreateIndex\": "), "{text}");
     assert!(run(&["-type=services"]).1.contains("\"consul\": []"));
+
     // Flags after the child's name belong to the child. Its exit status ends the watch.
     let (code, text) =
         run(&["-type=key", "-key=a", "-shell=false", "sh", "-c", "grep -o eDx5; echo \"$1\"; exit 9", "x", "-key"]);
@@ -206,6 +211,7 @@ fn the_command() {
         run(&["-type=key", "-key=a", "cat >/dev/null; exit 3"]),
         (Some(1), "Error executing handler: exit status 3\n".into())
     );
+
     for (args, text) in [
         (&["-type", "bogus"][..], "Unsupported watch type: bogus\n"),
         (&["-type", "key"], "Must specify a single key to watch\n"),
@@ -225,6 +231,7 @@ fn the_command() {
     agent.put("/v1/kv/a", "z");
     last("the next", &out, |v| v["Value"] == "eg==");
     assert_eq!(lines(&out).len(), 2);
+
     causeway_testkit::harness::signal(&running, "TERM");
     let status = wait_for_exit("its end", &mut running);
     assert_eq!(status.code(), Some(0));

@@ -79,18 +79,21 @@ fn keys_wake_alone(subject: &Subject) {
     let index = agent.get("/v1/kv/wake/a").index();
     let one = Waiting::start(agent, &format!("/v1/kv/wake/a?index={index}&wait=10m"));
     let tree = Waiting::start(agent, &format!("/v1/kv/wake/?recurse&index={index}&wait=10m"));
+
     // Other keys, one of which has the watched key as a prefix.
     for key in ["other", "wak", "wake/ab"] {
         agent.put(&format!("/v1/kv/{key}"), "x").ok().unwrap();
     }
     let (woken, _) = tree.end();
     assert!(woken.index() > index, "the tree has a new key");
+
     let tree = Waiting::start(agent, &format!("/v1/kv/wake/?recurse&index={}&wait=10m", woken.index()));
     assert!(!one.over(), "woken by another key");
     agent.put("/v1/kv/wake/a", "2").ok().unwrap();
     let (answer, _) = one.end();
     assert!(answer.index() > index);
     assert_eq!(answer.json().unwrap()[0]["Value"], json!("Mg=="));
+
     // Deleting a key wakes queries for its prefix.
     let (woken, _) = tree.end();
     let tree = Waiting::start(agent, &format!("/v1/kv/wake/?keys&index={}&wait=10m", woken.index()));
@@ -157,17 +160,20 @@ fn services_wake_alone(subject: &Subject) {
             if found.as_array().is_some_and(|f| f.len() == 1) { Ok(()) } else { Err(found.to_string()) }
         });
     }
+
     // Registering the first instance and deregistering the last wake the query, too.
     let index = settled("/v1/health/service/newcomer");
     let waiting = Waiting::start(agent, &format!("/v1/health/service/newcomer?index={index}&wait=10m"));
     register(agent, "newcomer", "newcomer-1");
     let (answer, _) = waiting.end();
     assert!(answer.index() > index);
+
     let index = settled("/v1/health/service/newcomer");
     let waiting = Waiting::start(agent, &format!("/v1/health/service/newcomer?index={index}&wait=10m"));
     agent.put("/v1/agent/service/deregister/newcomer-1", "").ok().unwrap();
     let (mut answer, _) = waiting.end();
     assert!(answer.index() > index, "{} after {index}", answer.index());
+
     // An earlier change may have woken the query.
     while answer.json().unwrap() != json!([]) {
         let path = format!("/v1/health/service/newcomer?index={}&wait=10m", answer.index());
@@ -268,6 +274,7 @@ fn sessions_end(subject: &Subject) {
     let body = json!({"Checks": ["serfHealth", "service:guarded-1"], "Behavior": "delete", "LockDelay": "0s"});
     let tied = session(agent, &body);
     assert_eq!(agent.put(&format!("/v1/kv/tied?acquire={tied}"), "v").text(), "true");
+
     let locked = agent.get("/v1/kv/tied");
     let waiting = Waiting::start(agent, &format!("/v1/kv/tied?index={}&wait=10m", locked.index()));
     agent.put("/v1/agent/check/fail/service:guarded-1", "").ok().unwrap();
@@ -275,6 +282,7 @@ fn sessions_end(subject: &Subject) {
     assert_eq!(gone.code, 404);
     assert_eq!(agent.get(&format!("/v1/session/info/{tied}")).json().unwrap(), json!([]));
     assert_eq!(agent.put(&format!("/v1/session/renew/{tied}"), "").code, 404);
+
     // Invalidated by its TTL, but not before. The TTL counts from the creation, however late this machine acquires the lock.
     let began = Instant::now();
     let short = session(agent, &json!({"TTL": "10s", "LockDelay": "0s"}));

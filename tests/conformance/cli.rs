@@ -71,16 +71,19 @@ pub fn run(subject: &Subject, node: &Node, line: &str, input: &str) -> String {
         command.env(name, value.replace("{http}", &node.http.to_string()));
         all.next();
     }
+
     command.args(all.map(|w| w.replace("{http}", &node.http.to_string()).replace("{serf}", &node.serf.to_string())));
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut running = Running(command.spawn().unwrap());
     let child = &mut running.0;
     let mut stdin = child.stdin.take().unwrap();
+
     // Fails if the command exits without reading stdin.
     let _ = stdin.write_all(input.as_bytes());
     drop(stdin);
     let streams = [read(child.stdout.take().unwrap()), read(child.stderr.take().unwrap())];
     let code = wait_for_exit(line, &mut child).code();
+
     // Difference `later-fields`.
     let later: &[&str] = match line.contains("auth-method list") {
         true => &["MaxTokenTTL", "TokenLocality"],

@@ -54,6 +54,7 @@ pub fn dig(port: u16, dig: &Dig<'_>) -> Result<Vec<String>, String> {
         edns.set_max_payload(size);
         message.edns = Some(edns);
     }
+
     let question = message.to_vec().map_err(|e| fail(&e))?;
     let bytes = if dig.tcp { over_tcp(dig.host(), port, &question) } else { over_udp(dig.host(), port, &question) }
         .map_err(|e| fail(&e))?;
@@ -68,6 +69,7 @@ pub fn dig(port: u16, dig: &Dig<'_>) -> Result<Vec<String>, String> {
     }
     let sections = [("answer", &reply.answers), ("authority", &reply.authorities), ("additional", &reply.additionals)];
     let mut lines = vec![head];
+
     for (section, records) in sections {
         if dig.count {
             lines.push(format!("{section} {}", records.len()));
@@ -80,6 +82,7 @@ pub fn dig(port: u16, dig: &Dig<'_>) -> Result<Vec<String>, String> {
         }
         lines.extend(found);
     }
+
     if dig.count && !dig.tcp {
         let limit = dig.edns.unwrap_or(512).max(512);
         lines.push(format!("fits {limit}: {}", bytes.len() <= usize::from(limit)));
@@ -139,6 +142,7 @@ pub fn show(answer: &Answer, ordered: bool, replace: &dyn Fn(&str) -> String) ->
             head.push_str(&format!(" {name}={}", value.replace(' ', "_")));
         }
     }
+
     if let Some(kind) = answer.header("content-type") {
         head.push_str(&format!(" {}", kind.split(';').next().unwrap_or_default()));
     }

@@ -182,6 +182,7 @@ fn request(subject: &Subject, step: &Step, variables: &mut Variables) -> Vec<Str
         let found = cli::run(subject, node, line, &body.join("\n"));
         return found.lines().map(str::to_owned).collect();
     }
+
     if words[0] == "DIG" {
         let extra: BTreeSet<&str> = words[3..].iter().copied().collect();
         let dig = Dig {
@@ -199,6 +200,7 @@ fn request(subject: &Subject, step: &Step, variables: &mut Variables) -> Vec<Str
         };
         return found.into_iter().map(named).collect();
     }
+
     let body = match body.join("\n") {
         big if big.starts_with("{big:") => {
             let size: usize = big[5..].trim_end_matches('}').parse().unwrap();
@@ -209,6 +211,7 @@ fn request(subject: &Subject, step: &Step, variables: &mut Variables) -> Vec<Str
     let headers: Vec<String> = step.modifiers.iter().filter_map(|l| l.strip_prefix("^ ")).map(fill).collect();
     let headers: Vec<(&str, &str)> = headers.iter().filter_map(|h| h.split_once(": ")).collect();
     let answer = http::request_with(node.http, words[0], words[1], &headers, body.as_bytes());
+
     for line in step.modifiers.iter().filter_map(|l| l.strip_prefix("set ")) {
         let (name, from) = line.split_once(' ').unwrap();
         let value = if from == "index" {
@@ -224,6 +227,7 @@ fn request(subject: &Subject, step: &Step, variables: &mut Variables) -> Vec<Str
         variables.retain(|(n, _)| n != name);
         variables.push((name.to_owned(), value));
     }
+
     let replace = |text: &str| {
         let mut text = text.to_owned();
         for (name, value) in variables.iter().filter(|(_, v)| v.len() > 30) {
@@ -231,6 +235,7 @@ fn request(subject: &Subject, step: &Step, variables: &mut Variables) -> Vec<Str
         }
         anonymous(&replace_number(&ports(subject, &text), &format!(":{}", target::port()), ":<target>"))
     };
+
     // With an unknown node as `near`, the order is random.
     let near = words[1].contains("near=") && !words[1].contains("near=nobody");
     let ordered = near || ["/v1/kv", "/v1/txn"].iter().any(|p| words[1].starts_with(p));

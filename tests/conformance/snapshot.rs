@@ -13,6 +13,7 @@ pub fn run(subject: &Subject) {
     assert!(saved.body.starts_with(&[0x1f, 0x8b]), "gzip");
     assert!(saved.index() > 0);
     assert_eq!(saved.header("content-type"), Some("application/x-gzip"));
+
     for (path, code) in [("/v1/snapshot?stale", 200), ("/v1/snapshot?dc=dc1", 200), ("/v1/snapshot?dc=nowhere", 500)] {
         assert_eq!(archive("GET", path, b"").code, code, "{path}");
     }

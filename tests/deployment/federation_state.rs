@@ -344,6 +344,7 @@ fn a_server_and_a_gateway_of_an_earlier_release_keep_their_state() {
     }
     federation.nodes.iter_mut().for_each(Node::start);
     federation.settle();
+
     // The leader is upgraded last, but an election may come at any time. Here a server of this release must lead.
     while federation.leader("dc1") == "dc1-server-1" {
         federation.node_mut("dc1-server-1").terminate();
@@ -374,6 +375,7 @@ fn a_server_and_a_gateway_of_an_earlier_release_keep_their_state() {
         if keys.contains("marker") { Ok(keys) } else { Err(keys) }
     });
     assert!(stored.matches("causeway/federation/tokens/").count() == 2 && !stored.contains("app/"), "{stored}");
+
     join(&federation, &tokens[0], "second").unwrap();
     assert!(federation.dir.0.join("second/dc3/dc3-cli-consul-0.pem").exists());
     assert!(agent.put("/v1/operator/feature-level", "").text().contains("dc1-server-1 knows"));
@@ -384,6 +386,7 @@ fn a_server_and_a_gateway_of_an_earlier_release_keep_their_state() {
     server.program = None;
     server.start();
     wait("the feature level", SOON, || federation.agent("dc1").put("/v1/operator/feature-level", "").ok());
+
     join(&federation, &tokens[1], "third").unwrap();
     assert!(join(&federation, &tokens[0], "again").unwrap_err().contains("the token was used"));
     join(&federation, &create(&federation, "dc5"), "fourth").unwrap();

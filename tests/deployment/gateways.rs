@@ -104,6 +104,7 @@ fn gateways_without_links_use_the_one_that_has_them() {
         row["LastError"].to_string().contains("the gateway dc1-server-1 of this datacenter does not answer"),
         "{row}"
     );
+
     second.terminate();
     second.start();
     wait_for_state(&deployment, second, "dc2", "unreachable");
@@ -207,6 +208,7 @@ fn a_killed_gateway_is_one_event() {
             if events.last().is_some_and(|last| last[field] == value) { Ok(events) } else { Err(format!("{events:?}")) }
         })
     };
+
     // dc2 offers a relay path to dc3 for as long as it names it as a neighbour.
     let wait_for_relay_path = |expected: bool| {
         wait("dc1 to learn the links of dc2", SOON, || {
@@ -222,6 +224,7 @@ fn a_killed_gateway_is_one_event() {
         let is_standby = |link: &Value| link["Transport"] == "tcp" && link["State"] == "up";
         if links.as_array().into_iter().flatten().any(is_standby) { Ok(()) } else { Err(links.to_string()) }
     });
+
     let before = events_up_to("Path", "quic").len();
 
     // dc2 does not see the connections close, so it notices the loss a second after dc1.

@@ -144,6 +144,7 @@ fn the_policies_and_the_anonymous_token_of_the_federation_stay(deployment: &Depl
     assert_eq!(shared(), before);
     assert_eq!(dc1.get("/v1/acl/token/self", &secret(6)).code, 403, "it would have the federation's policy");
     assert_eq!(dc1.get("/v1/acl/token/self", &secret(7)).code, 403, "it would have it through the role");
+
     consul.set("/v1/acl/roles", json!([]));
 
     // With the flag, the anonymous token gains permissions in dc3 and loses none.

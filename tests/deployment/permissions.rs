@@ -121,6 +121,7 @@ fn registering_an_exported_service_opens_nothing_else() {
         let _ = attempt.read(&mut [0]);
         elsewhere.accept().map_err(|e| e.to_string())
     });
+
     while elsewhere.accept().is_ok() {}
     let (mut running, _far) = connect(caller, to_elsewhere, &elsewhere);
     assert_refused(&deployment, caller, to_private, "does not belong to an agent");

@@ -162,6 +162,7 @@ fn vault_keeps_its_secrets_when_the_leader_dies() {
     let root = keys["root_token"].as_str().unwrap();
     call("PUT", "/v1/sys/unseal", "", json!({ "key": keys["keys"][0] })).unwrap();
     wait("an active Vault", SOON, || call("POST", "/v1/sys/mounts/secret", root, json!({ "type": "kv" })));
+
     call("PUT", "/v1/secret/before", root, json!({ "value": "one" })).unwrap();
     await_address(deployment.agent("dc3"), "active.vault.service.dc1.consul");
 

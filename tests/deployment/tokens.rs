@@ -74,6 +74,7 @@ fn replication_catches_up_after_policies_exchanged_their_names() {
         let status = second.get("/v1/acl/replication", &management).text();
         expect(status.contains(&named) && second.log().contains(&named), &status)
     });
+
     second.http("DELETE", &format!("/v1/acl/token/{local}"), &management, "").ok().unwrap();
     wait("the last token", PROPAGATION_TIMEOUT, || {
         let tokens = second.get("/v1/acl/tokens", &management).text();
@@ -183,6 +184,7 @@ fn revoked_permissions_read_no_copies_of_a_datacenter_that_is_cut_off() {
     assert_eq!(serves_dc3(agent), [false; 2], "from disk, before the agent has found its servers");
     wait("the servers", PROPAGATION_TIMEOUT, || agent.get("/v1/catalog/nodes", &stays.secret).ok());
     assert_eq!(serves_dc3(agent), [false; 2], "from disk");
+
     restart_without_copies(agent);
     wait("the servers", PROPAGATION_TIMEOUT, || agent.get("/v1/catalog/nodes", &stays.secret).ok());
     assert_eq!(serves_dc3(agent), [false; 2], "from the gateway");
@@ -286,6 +288,7 @@ fn failover_and_any_work_with_every_kind_of_token() {
     }
     assert_eq!(found(&answer), "dc2-agent");
     wait_for_lookups(&deployment, "not yet deleted", &deleted.secret, None);
+
     write(&deployment, "DELETE", &format!("/v1/acl/token/{}", deleted.accessor), &Value::Null);
     wait_for_lookups(&deployment, "deleted", &deleted.secret, Some("403"));
     valid_everywhere.iter().for_each(|(kind, token)| wait_for_lookups(&deployment, kind, token, None));
@@ -299,6 +302,7 @@ fn failover_and_any_work_with_every_kind_of_token() {
     }
     wait_for_lookups(&deployment, "deleted", &deleted.secret, Some("403"));
     assert_eq!(agent.get("/v1/config/service-resolver", "").json(), Ok(json!([])));
+
     let blind = deployment.create_token("");
     assert_eq!(lookup(&blind.secret, "").header("x-causeway-datacenter"), None, "it may not know of the service");
 
@@ -314,6 +318,7 @@ fn failover_and_any_work_with_every_kind_of_token() {
             });
         }
     };
+
     for (kind, token) in anonymous_elsewhere.iter().chain(&valid_everywhere) {
         set_default(token);
         resolves(kind, true);
@@ -322,6 +327,7 @@ fn failover_and_any_work_with_every_kind_of_token() {
             expect(found == "dc2-agent", &found)
         });
     }
+
     set_default(&deleted.secret);
     resolves("a deleted", false);
 

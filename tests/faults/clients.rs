@@ -308,6 +308,7 @@ pub fn locker(endpoint: &Endpoint, world: &World, id: usize, seed: u64) -> Vec<(
     let mut rng = StdRng::seed_from_u64(seed);
     let mut http = endpoint.client(WRITE_TIMEOUT);
     let mut history = Vec::new();
+
     // Own session of each lock, with its number.
     let mut own: BTreeMap<LockId, (String, locks::Session)> = BTreeMap::new();
     let mut made: BTreeMap<LockId, usize> = BTreeMap::new();

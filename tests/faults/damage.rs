@@ -72,6 +72,7 @@ fn damage_is_named() {
     let leader = wait("a leader", SOON, || datacenter.leader().ok_or("none".to_owned()));
     let victim = (leader + 1) % 3;
     let raft = datacenter.node(victim).dir.join("data/raft");
+
     // Two snapshots, and a log that starts after the first of them.
     let mut rounds = 0;
     wait("two snapshots", SOON, || {
@@ -80,6 +81,7 @@ fn damage_is_named() {
         let found = snapshots(&raft).len();
         if found == 2 { Ok(()) } else { Err(format!("{found}")) }
     });
+
     let acknowledged = write_for_a_while(&datacenter, "last", &mut rng, || {});
     // A follower that lags would be killed in the middle of a write, and damage to a torn write is no reason to refuse.
     wait("the follower to have all writes", SOON, || {
@@ -88,6 +90,7 @@ fn damage_is_named() {
         let lacking = acknowledged.keys().filter(|key| !keys.contains(&format!("\"{key}\""))).count();
         if lacking == 0 { Ok(()) } else { Err(format!("{lacking} are not among {keys}")) }
     });
+
     datacenter.kill(victim);
     let good = file_contents(&raft);
     for (form, harm, message) in FORMS {
@@ -103,6 +106,7 @@ fn damage_is_named() {
             fs::write(path, bytes).unwrap();
         }
     }
+
     if let Some(refusal) = start(&mut datacenter, victim) {
         panic!("it does not start on what it had: {refusal}");
     }

@@ -136,6 +136,7 @@ impl Datacenter {
             config
         });
         let mut datacenter = datacenter;
+
         for node in &mut datacenter.federation.nodes {
             let control = node.dir.join("control");
             fs::write(&control, [0; 48]).unwrap();

@@ -60,6 +60,7 @@ fn round(datacenter: &Datacenter, fault: Fault, number: usize) -> (usize, Vec<St
         Ok(answer) if answer.code == 200 => Ok(()),
         other => Err(format!("{other:?}")),
     });
+
     let stop = Arc::new(AtomicBool::new(false));
     let readers: Vec<_> = (0..READERS)
         .flat_map(|_| MODES)
@@ -94,6 +95,7 @@ fn round(datacenter: &Datacenter, fault: Fault, number: usize) -> (usize, Vec<St
         let answer = datacenter.request(at, "PUT", &path, b"new")?;
         if answer.code == 200 { Ok(()) } else { Err(answer.text()) }
     });
+
     let acknowledged = Instant::now();
     // TCP retransmits the followers' responses 1.4 s after the first attempt.
     beat(began + Duration::from_millis(rand::rng().random_range(1250..1420)));
@@ -106,6 +108,7 @@ fn round(datacenter: &Datacenter, fault: Fault, number: usize) -> (usize, Vec<St
             datacenter.heal();
         }
     }
+
     // Until the old leader answers again, in each mode.
     let mut reads: Vec<Read> = MODES
         .into_iter()
@@ -143,6 +146,7 @@ fn deposed() {
     let faults: Vec<Fault> = faults.collect();
     let began = Instant::now();
     let mut judged = 0;
+
     for (number, fault) in faults.iter().cycle().enumerate() {
         if number >= faults.len() && began.elapsed() >= length {
             println!("{number} rounds, {judged} reads that began after the write");

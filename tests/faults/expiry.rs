@@ -55,6 +55,7 @@ fn all_certificates_expire_at_once_and_come_back() {
         }
         node.launch("info");
     }
+
     federation.settle();
     for dc in ["dc1", "dc2"] {
         let agent = federation.agent(dc);
@@ -62,6 +63,7 @@ fn all_certificates_expire_at_once_and_come_back() {
         agent.put("/v1/agent/service/register", r#"{"Name":"web","Port":80}"#).ok().unwrap();
         wait("the site's own answers", SOON, || local(&federation, dc));
     }
+
     let far = |federation: &Federation| read(federation.agent("dc1"), "/v1/kv/own?raw&dc=dc2", "dc2");
     wait("the other site's answer", SOON, || far(&federation));
     let before = ["dc1", "dc2"].map(|dc| indexes(&federation, dc));

@@ -101,6 +101,7 @@ fn exchange(
         }
         answer.headers.extend(line.split_once(": ").map(|(k, v)| (k.to_owned(), v.to_owned())));
     }
+
     let has_header = |name: &str, value: &str| {
         answer.headers.iter().any(|(k, v)| k.eq_ignore_ascii_case(name) && v.eq_ignore_ascii_case(value))
     };

@@ -126,6 +126,7 @@ fn begin(
         }
         Nothing => {}
     }
+
     dead.iter().for_each(|i| datacenter.kill(*i));
     again.extend(dead);
     again
@@ -215,6 +216,7 @@ pub fn run(servers: usize, length: Duration, seed: u64) {
         datacenter.turn(i, Knob::Slow, 3000);
         datacenter.start(i);
     }
+
     datacenter.settle(SOON);
     mark(&datacenter, "m:begin", SOON).expect("a write to each watched key");
 
@@ -287,6 +289,7 @@ pub fn run(servers: usize, length: Duration, seed: u64) {
         println!("{}", judge(&Harvest { keys, ..Harvest::default() }).join("\n\n"));
         std::panic::resume_unwind(panic);
     }
+
     // Everything acknowledged is still there.
     read_all(&datacenter, &world, last_reads.into_iter(), &mut keys);
     world.stop.store(true, Ordering::SeqCst);
@@ -302,6 +305,7 @@ pub fn run(servers: usize, length: Duration, seed: u64) {
         let own = is_own(path);
         harvest.watches.entry((name, own)).or_default().push(thread.join().unwrap());
     }
+
     println!("faults, how often, and the longest until all was well: {done:?}");
     let wrong = judge(&harvest);
     assert!(
@@ -360,6 +364,7 @@ fn judge(harvest: &Harvest) -> Vec<String> {
         };
         *counts.entry(what).or_default() += 1;
     }
+
     println!("operations on keys: {counts:?}, in {} histories", pairs.len());
     for (pair, history) in &mut pairs {
         history.sort_by_key(|op| op.start);
@@ -367,6 +372,7 @@ fn judge(harvest: &Harvest) -> Vec<String> {
             wrong.push(format!("pair {pair:?}: {reason}"));
         }
     }
+
     // The index of each value's write, and when that was acknowledged.
     let mut indexes: BTreeMap<(PairId, usize), BTreeMap<Index, registers::Value>> = BTreeMap::new();
     for (at, index, value) in harvest.keys.iter().flat_map(|log| &log.indexes) {
@@ -375,6 +381,7 @@ fn judge(harvest: &Harvest) -> Vec<String> {
             wrong.push(format!("{at:?}: index {index} was of {known} and of {value}"));
         }
     }
+
     let mut sightings: BTreeMap<(PairId, usize), Vec<Sighting>> = BTreeMap::new();
     let mut count = 0;
     for (at, sighting, value) in harvest.keys.iter().flat_map(|log| &log.stale) {
@@ -389,6 +396,7 @@ fn judge(harvest: &Harvest) -> Vec<String> {
             wrong.push(format!("{at:?}: {value} was shown by {sighting:?}, and nobody had written it"));
         }
     }
+
     let mut oldest = 0;
     for (at, sightings) in &sightings {
         let acked: BTreeMap<registers::Value, u64> = pairs[&at.0]
@@ -403,6 +411,7 @@ fn judge(harvest: &Harvest) -> Vec<String> {
             Err(reason) => wrong.push(format!("stale, {at:?}: {reason}")),
         }
     }
+
     println!("stale answers: {count}, the oldest {:.1} ms older than it said", oldest as f64 / 1e6);
 
     let mut by_lock: BTreeMap<LockId, Vec<locks::Operation>> = BTreeMap::new();
@@ -422,6 +431,7 @@ fn judge(harvest: &Harvest) -> Vec<String> {
             wrong.push(format!("lock {lock:?}: {reason}"));
         }
     }
+
     println!(
         "locks: {} operations; held {} times, with sessions that expire {} times",
         harvest.locks.len(),

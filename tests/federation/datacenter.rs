@@ -325,6 +325,7 @@ impl Datacenter {
             flaw,
             trace,
         };
+
         for at in 0..HOST_COUNT {
             let supported_level = if datacenter.was_old { feature::FIRST } else { feature::KNOWN };
             let identity = Identity { name: datacenter.name_of(at), raft: at, supported_level };

@@ -73,6 +73,7 @@ impl Failover {
             (self.incarnation, self.chosen) = (datacenters[self.own].incarnation(AGENT), self.own);
             (self.machine, self.healthy_since) = Default::default();
         }
+
         let known = |datacenter: usize| {
             let rtt =
                 Route::find(self.own, (datacenter, AGENT), datacenters, wan, 0.0).map(|route| 2 * route.delay(wan));

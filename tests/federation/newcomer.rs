@@ -46,6 +46,7 @@ impl Newcomer {
                 Err(refusal) => panic!("{} shows a good join token, and is refused: {refusal:?}", self.datacenter),
             }
         }
+
         if now >= self.next_attempt {
             self.next_attempt = now + RETRY_INTERVAL;
             if !first.has_offered(self.token) {

@@ -23,6 +23,7 @@ fn run(seed: u64, flaw: Option<Flaw>) -> (u64, u64) {
         state ^= state << 17;
         (state >> 11) as f64 / (1_u64 << 53) as f64
     };
+
     // With some seeds there is a fourth server, which is a voter at times.
     let count = if seed.is_multiple_of(4) { 4 } else { 3 };
     let mut now = Duration::ZERO;
@@ -30,6 +31,7 @@ fn run(seed: u64, flaw: Option<Flaw>) -> (u64, u64) {
         (0..count).map(|id| Raft::new(id, Image::default(), now, random()).with(flaw)).collect();
     let mut stores = vec![Vec::<(u64, u64)>::new(); count];
     let mut letters: Vec<Sent> = Vec::new();
+
     // Messages that take as long as an election.
     let mut late: VecDeque<(u64, Sent)> = VecDeque::new();
     let mut syncs: Vec<(usize, u64)> = Vec::new();
@@ -135,6 +137,7 @@ fn run(seed: u64, flaw: Option<Flaw>) -> (u64, u64) {
         let excess = letters.len().saturating_sub(200);
         letters.drain(..excess);
     }
+
     let last = log.keys().next_back().copied().unwrap_or(0);
     let has: Vec<usize> = stores.iter().map(Vec::len).collect();
     assert!(

@@ -142,6 +142,7 @@ impl Subscriber {
             self.view.opened(start + now, Duration::ZERO, contact.unwrap_or_default());
             self.last_received = now;
         }
+
         let Some(stream) = self.stream.as_mut().filter(|stream| stream.route.is_intact(datacenters, wan)) else {
             if self.retry_at <= now {
                 self.fail(now, random);
@@ -152,6 +153,7 @@ impl Subscriber {
             stream.publish(now, of);
         }
         let events = if stream.route.passes_in(datacenters, wan) { stream.arrived(now, wan) } else { Vec::new() };
+
         for event in events {
             match self.view.handle(start + now, event) {
                 // The agent was paused. The stream is closed below, since it has been silent.
@@ -167,6 +169,7 @@ impl Subscriber {
                 }
             }
         }
+
         if self.view.is_absent() {
             // The service does not exist yet, and no view is kept for it.
             *self = Self {

@@ -90,6 +90,7 @@ impl End {
             self.flow.finish();
         }
         let before = self.read;
+
         for byte in self.flow.inbox().flatten() {
             let datacenter = self.datacenter;
             let offset = self.read;
@@ -100,6 +101,7 @@ impl End {
             );
             self.read += 1;
         }
+
         self.flow.consume((self.read - before) as usize);
         let mut frames = BytesMut::new();
         self.flow.fill(&mut frames, usize::MAX, true);
@@ -140,6 +142,7 @@ impl Tunnel {
                 (end.in_flight, end.decoder) = Default::default();
             }
         }
+
         if self.route.is_none() {
             self.connect(now, datacenters, wan);
         }
@@ -153,12 +156,14 @@ impl Tunnel {
                 *last_received = now;
             }
         }
+
         for i in (0..2).filter(|i| datacenters[self.between[*i]].runs(AGENT)) {
             let frames = ends[i].run(&mut wan.rng);
             if !frames.is_empty() {
                 ends[1 - i].in_flight.push_back((now, frames));
             }
         }
+
         if ends.iter().all(|end| end.flow.is_over()) {
             let read = [ends[0].read, ends[1].read];
             let written = [ends[1].length, ends[0].length];

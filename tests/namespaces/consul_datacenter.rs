@@ -76,6 +76,7 @@ pub(crate) fn run(consul: &str) {
         space(&lab, &node.dc)
             .within(|| if node.name == "dc3-server-1" { node.start_consul(consul, "warn") } else { node.start() });
     }
+
     let world = World { federation, lab };
     for (node, service) in [("dc1-agent", "web"), ("dc2-server-1", "db"), ("dc3-server-1", "mail")] {
         world.put(node, "/v1/agent/service/register", &format!(r#"{{"Name": "{service}", "Port": 80}}"#));
@@ -93,6 +94,7 @@ pub(crate) fn run(consul: &str) {
     ] {
         world.finds(from, service);
     }
+
     for spoke in &world.lab.spokes {
         assert_eq!(spoke.refused(), 0, "a datacenter tried something other than port 443");
     }

@@ -30,6 +30,7 @@ pub(crate) fn run() {
         space.within(|| std::fs::write("/proc/sys/net/ipv6/conf/all/disable_ipv6", "0")).unwrap();
     }
     cable(&host, "docker0", "172.17.0.1/16", &container, "eth0", "172.17.0.2/16");
+
     // The bridge's second address, the machine's own, and a virtual IP as keepalived adds it.
     host.ip("addr add 172.17.0.3/16 dev docker0");
     host.ip("link add lan type veth peer name switch");
@@ -42,6 +43,7 @@ pub(crate) fn run() {
     {
         space.ip(&format!("addr add {address} nodad"));
     }
+
     container.ip("addr add fd17::2/64 dev eth0 nodad");
     container.ip("route add default via 172.17.0.1");
     container.ip("route add default via fd17::1");
@@ -55,6 +57,7 @@ pub(crate) fn run() {
     }));
     host.within(|| node.start());
     let addresses = ["172.17.0.1", "172.17.0.3", "10.77.0.1", "10.78.0.1", "fd17::1", "fd17::3", "fd78::1"];
+
     // A query that comes before the port is open may get no reply at all: the kernel limits its ICMP errors.
     wait("an answer at the first address", SOON, || {
         match container.within(|| query(addresses[0], node.dns, "one.node.consul.", Duration::from_secs(1)))? {
@@ -62,6 +65,7 @@ pub(crate) fn run() {
             n => Err(format!("{n} answers")),
         }
     });
+
     for (n, requests) in addresses.iter().enumerate() {
         // A name in the agent's memory, and one that it has to look up first.
         for (name, answers) in [("one.node.consul.".to_owned(), 1), (format!("none-{n}.node.consul."), 0)] {

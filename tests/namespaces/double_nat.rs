@@ -214,6 +214,7 @@ impl World {
             }
             node.write_config(&config);
         }
+
         self.start(&format!("{dc}-server-1"));
         if one_after_another {
             self.fill(&format!("{dc}-server-1"));
@@ -456,6 +457,7 @@ fn refuses_tokens_and_certificates(world: &mut World) {
             assert!(!out.exists(), "{} was left behind", out.display());
         }
     }
+
     println!("tokens used a second time, or altered, joined nothing");
 
     let dir = world.federation.dir.0.clone();
@@ -465,6 +467,7 @@ fn refuses_tokens_and_certificates(world: &mut World) {
         let out = Command::new(causeway()).args(args).current_dir(&foreign).output().unwrap();
         assert!(out.status.success(), "{}", printed(&out));
     }
+
     let base = world.federation.node("dc2-gateway").config();
     // `liar` has the certificate of dc2 and claims to be dc4; `stranger` has one of another authority and claims to be dc2.
     for (name, dc) in [("liar", "dc4"), ("stranger", "dc2")] {
@@ -517,6 +520,7 @@ fn survives_killed_gateways(world: &mut World) {
     world.federation.nodes.push(second);
     world.start("dc1-second");
     let both = ["dc1-second", "dc1-gateway"];
+
     for killed in both {
         // Also wait for the gateway that was killed before, since it has to take over.
         for (gateway, dc) in both.into_iter().flat_map(|gateway| [(gateway, "dc2"), (gateway, "dc3")]) {
@@ -574,6 +578,7 @@ fn shares_one_address(world: &mut World) {
         config["gateway"]["advertise"] = json!([Lab::HUB]);
         node.write_config(&config);
     }
+
     let all = SHARING.map(|(_, address)| address);
     balance(world, &all);
     for (name, _) in SHARING {
@@ -593,6 +598,7 @@ fn shares_one_address(world: &mut World) {
         linked(world, name);
     }
     let links = |world: &World| world.federation.node("dc2-gateway").log().matches("link established").count();
+
     for (name, address) in SHARING {
         // TCP connections break when the load balancer loses its state, and are dialled again. Wait until that is over.
         wait("no new links", SOON, || {
@@ -616,6 +622,7 @@ fn shares_one_address(world: &mut World) {
         balance(world, &all);
         linked(world, name);
     }
+
     // Restores the former state for the next tests.
     for (name, _) in SHARING {
         world.federation.node_mut(name).kill();
@@ -639,6 +646,7 @@ fn passes_a_black_hole(world: &mut World) {
         world.federation.node_mut(&gateway).kill();
         world.start(&gateway);
     }
+
     for (dc, path) in [("dc2", "quic"), ("dc3", "tcp")] {
         world.await_path(dc, "dc1", path);
         let mut worst = Duration::ZERO;

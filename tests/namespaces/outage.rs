@@ -76,6 +76,7 @@ pub(crate) fn run() {
         let node = federation.node_mut(name);
         space.within(|| node.start());
     }
+
     let listener = hub.within(|| TcpListener::bind("127.0.0.1:5432")).unwrap();
     std::thread::spawn(move || database(&listener));
     let far = federation.node("dc1-server-1");
@@ -84,6 +85,7 @@ pub(crate) fn run() {
     wait("the database to be registered", SOON, || {
         hub.within(|| far.put("/v1/agent/service/register", &service)).ok().map(drop)
     });
+
     let at = wait("its virtual address", SOON, || {
         match spoke.site.within(|| near.dig("db.service.dc1.consul.", RecordType::A))?.answers.as_slice() {
             [RData::A(a)] if a.0.octets()[1] >= 64 => Ok(SocketAddr::from((a.0, 5432))),
@@ -128,6 +130,7 @@ pub(crate) fn run() {
         assert!(!busy.is_finished(), "the connection ended {:?} after the cut", cut.elapsed());
         pause();
     }
+
     spoke.blackout(false);
     let back = Instant::now();
     goes_on("after the outage");

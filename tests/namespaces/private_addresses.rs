@@ -29,6 +29,7 @@ pub(crate) fn run() {
         };
         dc1.filter(is_reported).map(|_| ()).ok_or_else(|| datacenters.to_string())
     });
+
     let mut doctor = Command::new(causeway());
     doctor.args(["federation", "doctor", "dc1"]).arg(format!("-http-addr=127.0.0.1:{}", gateway.http));
     let out = pair.sites[1].within(|| doctor.output()).unwrap();
@@ -61,6 +62,7 @@ pub(crate) fn run_unneeded() {
     for (datacenter, node) in datacenters.iter().zip(&mut federation.nodes) {
         datacenter.within(|| node.start());
     }
+
     // dc2 reaches dc3 through dc1.
     for (datacenter, node) in datacenters.iter().zip(&federation.nodes).take(2) {
         wait(&format!("the doctor to find no fault in {}", node.dc), SOON, || {

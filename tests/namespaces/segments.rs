@@ -36,6 +36,7 @@ impl Datacenter {
             cable(hall, "lan", &format!("{net}.2/24"), &router, &format!("hall{n}"), &format!("{net}.1/24"));
             hall.ip(&format!("route add default via {net}.1"));
         }
+
         router.nft(ROUTER);
         let mut federation = Federation::prepare("segments", 1, 1);
         let pattern = federation.agent("dc1").config();
@@ -46,6 +47,7 @@ impl Datacenter {
             node.write_config(&config);
             federation.nodes.push(node);
         }
+
         let server = federation.node("dc1-server-1").serf;
         let mut datacenter = Self { federation, segments, router };
         let places: Vec<usize> = (0..datacenter.federation.nodes.len()).map(|n| n % 2).collect();
@@ -124,6 +126,7 @@ pub(crate) fn run() {
         }
         beat(Instant::now() + Duration::from_millis(250));
     }
+
     datacenter.fire_events("by-tcp", 1, SOON);
     // A node's failure in one segment is detected in the other, and so is its return.
     let last = datacenter.federation.nodes.len() - 1;
@@ -136,6 +139,7 @@ pub(crate) fn run() {
             if members.contains(&(name.clone(), 4)) { Ok(()) } else { Err(format!("{members:?}")) }
         });
     }
+
     println!("no UDP between the halls: a death is known in both after {:?}", killed.elapsed());
     datacenter.start(last);
     datacenter.await_all_alive(SOON);

@@ -90,6 +90,7 @@ fn checks_run_and_maintenance_begins(browser: &Browser, agent: &Node) {
     browser.see("!document.querySelector('dialog')");
     browser.press("End maintenance");
     assert_eq!(checks()["_service_maintenance:store-1"]["Notes"], "new disk");
+
     browser.press("End it");
     browser.see("!document.querySelector('dialog')");
     assert_eq!(checks()["_service_maintenance:store-1"], Value::Null);
@@ -158,6 +159,7 @@ fn folders_are_moved_and_brought_back(browser: &Browser, agent: &Node, dir: &Pat
     browser.press("Copy or rename");
     browser.write("dialog input", "moved");
     browser.run("document.querySelector('dialog [type=checkbox]').click()");
+
     // The connection breaks after the first transaction.
     browser.run(
         "const ask = fetch; let sent = 0; \
@@ -166,6 +168,7 @@ fn folders_are_moved_and_brought_back(browser: &Browser, agent: &Node, dir: &Pat
     browser.press("Rename");
     browser.read("64 of 70 keys were copied");
     assert_eq!(["many/", "moved/"].map(|prefix| keys(prefix).as_array().map(Vec::len)), [Some(70), Some(64)]);
+
     browser.press("Rename");
     browser.see("location.pathname === '/ui/dc1/kv/moved/'");
     assert_eq!((keys("many/"), keys("moved/").as_array().map(Vec::len)), (Value::Null, Some(70)));
@@ -177,6 +180,7 @@ fn folders_are_moved_and_brought_back(browser: &Browser, agent: &Node, dir: &Pat
         Ok(text) if text.ends_with("]\n") => Ok(()),
         other => Err(format!("{other:?}")),
     });
+
     browser.press("Delete");
     browser.write("dialog input", "moved/");
     confirm(browser);
@@ -208,6 +212,7 @@ fn datacenters_are_added_and_removed(browser: &Browser, federation: &Federation)
         confirm(browser);
     };
     let known = |gateway: &Node| list(gateway, "/v1/federation/sites").len();
+
     // A gateway without the authority's key decides for itself alone, and says so.
     remove(two, "dc1");
     browser.read("Only this gateway, dc2-gateway, refuses dc1 now");
@@ -218,6 +223,7 @@ fn datacenters_are_added_and_removed(browser: &Browser, federation: &Federation)
         let linked = datacenters.iter().filter(|datacenter| datacenter["State"] == "linked").count();
         if linked == 2 && known(two) == 2 { Ok(()) } else { Err(json!(datacenters).to_string()) }
     });
+
     remove(one, "dc2");
     browser.see("location.pathname === '/ui/~datacenters'");
     assert_eq!(known(one), 1);

@@ -250,6 +250,7 @@ fn figures_of_a_large_catalog() {
         let count = agent.get("/v1/internal/ui/services").json()?.as_array().map_or(0, Vec::len);
         if count > SIZE.services { Ok(()) } else { Err(count.to_string()) }
     });
+
     let mut table: Vec<(&str, String)> = Vec::new();
 
     if let Some(control) = control {
@@ -272,6 +273,7 @@ fn figures_of_a_large_catalog() {
     table.push(("all services listed, ms of the main thread", format!("{:.0}", 1000.0 * (worked(&browser) - before))));
     let drawn = browser.run("return document.querySelectorAll('.rows tbody tr').length").as_u64().unwrap();
     assert!(drawn < 200, "{drawn} rows are drawn, far more than are seen");
+
     // The worst come first.
     browser.see("document.querySelector('.rows tbody tr:not([aria-hidden]) .sign').classList.contains('bad')");
     table.push((
@@ -293,6 +295,7 @@ fn figures_of_a_large_catalog() {
         "a change of one check, bytes to each",
         "percent of a core that the agent uses more for one change a second",
     ];
+
     // Fifty checks fail, in a list of some 20 KB: of that, only what changed is sent.
     let bytes = cost(&browser, agent, alone, &mut table, words);
     assert!(bytes <= 4096, "{bytes} bytes to each page of what fails for one change");
@@ -303,6 +306,7 @@ fn figures_of_a_large_catalog() {
         "a change of another service, bytes to each",
         "percent of a core that the agent uses more for one change a second",
     ];
+
     // However large the catalog is, it is not sent to who looks at one service.
     let bytes = cost(&browser, agent, alone, &mut table, words);
     assert!(bytes <= 2048, "{bytes} bytes to each page for a change that it does not show");

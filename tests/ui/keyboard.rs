@@ -99,6 +99,7 @@ fn add(node: &Value, depth: usize, by_id: &HashMap<&str, &Value>, lines: &mut St
         return;
     }
     let shown = node["ignored"] != true && ROLES.contains(&role);
+
     if shown {
         // Numbers differ each time.
         let mut words = String::new();
@@ -112,6 +113,7 @@ fn add(node: &Value, depth: usize, by_id: &HashMap<&str, &Value>, lines: &mut St
         lines.push_str(format!("{}{role} {words}", "  ".repeat(depth)).trim_end());
         lines.push('\n');
     }
+
     for child in children {
         add(child, depth + usize::from(shown), by_id, lines);
     }

@@ -231,6 +231,7 @@ fn keys_alone_are_enough(browser: &Browser, agent: &Node) {
         browser.keys(key);
         browser.see(&format!("location.pathname === '/ui/{page}'"));
     }
+
     browser.see("document.querySelector('.rows')");
     browser.keys("/we");
     browser.see("location.search === '?filter=we'");
@@ -241,6 +242,7 @@ fn keys_alone_are_enough(browser: &Browser, agent: &Node) {
         }
         browser.keys(&TAB.to_string());
     }
+
     browser.keys(&ENTER.to_string());
     browser.see("location.pathname === '/ui/dc1/services/web'");
     browser.read("web-1");
@@ -283,12 +285,14 @@ fn texts_stay_texts(browser: &Browser, agent: &Node) {
     );
     let output = json!({"Status": "critical", "Output": mark}).to_string();
     assert_eq!(agent.put("/v1/agent/check/update/odd", &output).code, 200);
+
     let escaped: String = mark.bytes().map(|byte| format!("%{byte:02X}")).collect();
     assert_eq!(agent.put(&format!("/v1/kv/{escaped}"), mark).code, 200);
     let node = json!({"Node": format!("n{mark}"), "Address": "192.0.2.1", "NodeMeta": {"rack": script}});
     assert_eq!(agent.put("/v1/catalog/register", &node.to_string()).code, 200);
     let session = json!({"Name": format!("s{mark}")}).to_string();
     wait("a session", SOON, || agent.put("/v1/session/create", &session).ok());
+
     browser.complaints();
     for (path, shown) in [
         ("", mark),
@@ -305,6 +309,7 @@ fn texts_stay_texts(browser: &Browser, agent: &Node) {
         browser.read(shown);
         assert_eq!(browser.run(INJECTED_ELEMENTS), json!([0, 0]), "{path}");
     }
+
     let gone = json!({"Node": node["Node"]}).to_string();
     assert_eq!(agent.put("/v1/catalog/deregister", &gone).code, 200);
     let policy: Vec<String> =
@@ -371,6 +376,7 @@ fn a_service_says_who_reads_it_and_who_answers_for_it() {
             if all[0].is_object() { Ok(()) } else { Err(all.to_string()) }
         });
     }
+
     let resolver = json!({"Kind": "service-resolver", "Name": "web", "Failover": {"*": {"Datacenters": ["dc2"]}}});
     assert_eq!(one.put("/v1/config", &resolver.to_string()).code, 200);
     wait("dc1 among the readers of web in dc2", SOON, || {
@@ -382,6 +388,7 @@ fn a_service_says_who_reads_it_and_who_answers_for_it() {
         if found == json!([]) { Ok(()) } else { Err(found.to_string()) }
     });
     assert_eq!(one.put("/v1/agent/service/maintenance/web-1?enable=true", "").code, 200);
+
     let expected = json!([{"Service": "web", "Datacenter": "dc2"}]);
     wait("web to be answered by dc2", SOON, || {
         let found = one.get("/v1/internal/elsewhere").json()?;
@@ -464,6 +471,7 @@ fn buttons_are_there_for_who_may_use_them() {
         if answer.code == 200 { Ok(answer) } else { Err(answer.text()) }
     };
     wait("a leader that writes", SOON, || put("/v1/kv/app/config", "colour = red"));
+
     let rules = "operator = \"read\" key_prefix \"\" { policy = \"read\" } service_prefix \"\" { policy = \"read\" } \
                  node_prefix \"\" { policy = \"read\" }";
     let mark = "<img src=x onerror=window.run=1>";
@@ -482,6 +490,7 @@ fn buttons_are_there_for_who_may_use_them() {
         browser.see("!document.querySelector('main').textContent.includes('All keys')");
         assert_eq!(browser.run(&format!("return {WRITE_BUTTONS}")), json!([]), "{path}");
     }
+
     // A token that the agent does not know is not taken, and a dialog that closes gives the focus back.
     let opener = "[...document.querySelectorAll('main button')].find(e => e.innerText === 'Enter a token')";
     browser.run(&format!("{opener}.focus()"));
@@ -497,6 +506,7 @@ fn buttons_are_there_for_who_may_use_them() {
         ("dc1/services/web", "web-1"),
         ("~datacenters", "this datacenter"),
     ];
+
     for (token, name, writes) in [(guest.as_str(), "Guest", false), (root, "Initial Management", true)] {
         browser.press("Enter a token");
         browser.write("dialog input[type=password]", token);
@@ -563,6 +573,7 @@ fn a_link_on_its_fallback_says_why_and_that_is_remembered() {
     browser.go(&map);
     browser.see(&reached("quic"));
     wait("a TCP link that stands by", SOON, || if wan.tcp_connections() > 0 { Ok(()) } else { Err("none".into()) });
+
     wan.block_udp(true);
     browser.see(&reached("tcp"));
     browser.see("document.querySelector('.map line.own.warn.tcp')");

@@ -246,6 +246,7 @@ pub(super) fn faults(subject: &mut Subject, route: &Route, table: &mut Table) {
         stall(&format!("{gateway} killed and started"), busy.resumed());
         subject.await_links();
     }
+
     let [near, far] = &subject.pair.sites;
     far.ip(&format!("addr add {OTHER_ADDRESS}/24 dev wan"));
     far.nft(NAT);

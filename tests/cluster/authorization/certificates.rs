@@ -90,6 +90,7 @@ async fn every_method_denies_all_alike_and_a_certificate_is_good_for_its_own_alo
             }
         }
     }
+
     // The readers of a service are visible to those who may read it.
     let readers = ExportsRequest { readers_of: "web".into(), alone: true }.encode_to_vec();
     for (token, code) in [
@@ -100,6 +101,7 @@ async fn every_method_denies_all_alike_and_a_certificate_is_good_for_its_own_alo
         let (found, _, text, _) = call_with(&agent, "/causeway.status.v1.Status/Exports", token, &readers).await;
         assert_eq!(found, code, "{token:?}: {text}");
     }
+
     // Control: a server's own certificate is accepted.
     let (_, reason, text, _) = call(&channel("dc1-server"), "/causeway.raft.v1.Raft/Vote", None).await;
     assert_ne!(reason, Reason::Denied, "{text}");
@@ -121,6 +123,7 @@ async fn every_method_denies_all_alike_and_a_certificate_is_good_for_its_own_alo
         additional_dns: Vec::new(),
         additional_ips: Vec::new(),
     };
+
     // Valid for one day until 23 hours ago. The CA itself is valid from two days before its creation.
     let cases = [
         ("good", own.issue(&subject, 9, SystemTime::now()).unwrap(), true),
@@ -154,6 +157,7 @@ fn listeners_refuse_certificates_of_other_datacenters() {
             .unwrap();
         assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
     }
+
     let ca = certs.join("consul-agent-ca.pem");
     let server = federation.node("dc1-server-1");
     let gateway = federation.node("dc1-gateway");

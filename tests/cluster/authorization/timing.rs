@@ -63,6 +63,7 @@ fn refusals_take_alike_long() {
         ("no token for no key", made_up, "top/nothing"),
     ];
     let mut rng = SmallRng::seed_from_u64(1);
+
     for node in [server, federation.agent("dc1")] {
         for method in ["GET", "PUT"] {
             let mut took: [Vec<Duration>; 4] = Default::default();

@@ -34,6 +34,7 @@ fn old_keys_of_access_control_mean_what_they_meant() {
     let server = federation.node("dc1-server-1");
     wait("the token of acl_master_token", SOON, || get(server, "/v1/acl/tokens", root).ok().map(drop));
     assert_eq!(server.request("PUT", "/v1/acl/bootstrap", "", "").code, 403, "nobody makes another one");
+
     federation.agent("dc1").serves(root);
     for node in [server, federation.agent("dc1")] {
         assert!(lacks(&get(node, "/v1/kv/a", ""), "key:read", "a"), "acl_default_policy");
@@ -44,6 +45,7 @@ fn old_keys_of_access_control_mean_what_they_meant() {
         let found = get(server, "/v1/catalog/node/dc1-agent", root).json()?;
         if found["Node"]["TaggedAddresses"]["lan_ipv4"].is_string() { Ok(()) } else { Err(found.to_string()) }
     });
+
     for key in ["acl_datacenter", "acl_default_policy", "acl_master_token", "acl_agent_token", "acl_agent_master_token"]
     {
         assert!(server.log().contains(&format!("\"{key}\" is the old spelling")), "{key}");
@@ -63,6 +65,7 @@ fn tokens_of_the_agent_are_taken_up_by_a_reload_and_those_set_by_hand_are_kept()
     server.request("PUT", "/v1/kv/a", &root, "v").ok().unwrap();
     let agent = federation.agent("dc1");
     assert_eq!(get(agent, "/v1/kv/a", "").code, 403, "there is no default token yet");
+
     let reload = || {
         let done = Command::new(causeway())
             .args(["reload", "-http-addr", &format!("127.0.0.1:{}", agent.http), "-token", &root])
@@ -80,6 +83,7 @@ fn tokens_of_the_agent_are_taken_up_by_a_reload_and_those_set_by_hand_are_kept()
         if found["Node"]["TaggedAddresses"]["lan_ipv4"].is_string() { Ok(()) } else { Err(found.to_string()) }
     });
     assert!(!agent.log().contains("restart to apply changes of these keys keys=acl.tokens"), "{}", agent.log());
+
     let stored = agent.dir.join("data/acl-tokens.json");
     assert!(!stored.exists(), "what a file says is not kept elsewhere");
     // A token set by command overrides the file and outlives reloads and restarts.
@@ -90,6 +94,7 @@ fn tokens_of_the_agent_are_taken_up_by_a_reload_and_those_set_by_hand_are_kept()
         .unwrap();
     assert!(by_hand.status.success(), "{}", String::from_utf8_lossy(&by_hand.stderr));
     assert_eq!(agent.request("PUT", "/v1/kv/a", "", "w").code, 200);
+
     let file: BTreeMap<String, String> = serde_json::from_slice(&fs::read(&stored).unwrap()).unwrap();
     assert_eq!(file, BTreeMap::from([("default".to_owned(), second.clone())]), "that one alone");
     reload();
@@ -97,11 +102,13 @@ fn tokens_of_the_agent_are_taken_up_by_a_reload_and_those_set_by_hand_are_kept()
     let both =
         "token present in both the configuration and persisted token store, using the persisted token name=\"default\"";
     assert!(agent.log().contains(both), "{}", agent.log());
+
     // An invalid file changes nothing.
     set(agent, &json!({ "default": "a b", "agent": second }));
     let refused = agent.request("PUT", "/v1/agent/reload", &root, "");
     assert!(refused.code == 500 && refused.text().contains("acl.tokens.default"), "{}", refused.text());
     assert_eq!(agent.request("PUT", "/v1/kv/a", "", "y").code, 200);
+
     // A token removed from the file is no longer used.
     set(agent, &json!({ "default": first }));
     reload();
@@ -111,6 +118,7 @@ fn tokens_of_the_agent_are_taken_up_by_a_reload_and_those_set_by_hand_are_kept()
     node.start();
     let agent = federation.agent("dc1");
     wait("the token over a restart", SOON, || agent.request("PUT", "/v1/kv/a", "", "z").ok().map(drop));
+
     for node in &federation.nodes {
         for secret in [&root, &first, &second, &mend.to_owned()] {
             assert!(!node.log().contains(secret.as_str()), "a secret in the log of {}", node.name);
@@ -130,6 +138,7 @@ fn who_waits_ends_with_the_token_and_no_check_is_taken_over() {
             .ok()
             .map(drop)
     });
+
     // Its check gets the ID `service:x:1`, as would the first of several checks of `x`.
     register(&root, r#"{"ID":"x:1","Name":"db","Check":{"TTL":"90s"}}"#).ok().unwrap();
     // The ID of another service's check, in the registration of an own service and alone.
@@ -143,6 +152,7 @@ fn who_waits_ends_with_the_token_and_no_check_is_taken_over() {
         assert!(answer.code == 403 && answer.text().starts_with("Permission denied"), "{body}: {}", answer.text());
     }
     assert_eq!(register(&web, r#"{"Name":"web","Check":{"CheckID":"w","TTL":"9s"}}"#).code, 200);
+
     let alone = r#"{"ID":"db-check","Name":"x","ServiceID":"web","TTL":"9s","Status":"passing"}"#;
     assert_eq!(agent.request("PUT", "/v1/agent/check/register", &web, alone).code, 403);
     let check = get(agent, "/v1/agent/checks", &root).json().unwrap()["db-check"].clone();
@@ -178,6 +188,7 @@ fn who_waits_ends_with_the_token_and_no_check_is_taken_over() {
         n => Err(format!("{n} of 3")),
     });
     assert_eq!(server.request("DELETE", &format!("/v1/acl/token/{id}"), &root, "").text(), "true");
+
     for (path, wait) in paths.iter().zip(waits) {
         let answer = wait.join().unwrap();
         // The log stream ends, the others get the reason.
@@ -199,6 +210,7 @@ fn no_secret_is_in_logs_metrics_errors_archives_or_pages() {
     let mend = "0b7a525e-1c6d-0e4f-539a-0d7a4b1f2c41";
     let secrets = [root.as_str(), own.as_str(), mend, made_up];
     let mut responses = Vec::new();
+
     for node in [server, agent] {
         for (which, secret) in
             [("default", own.as_str()), ("agent", &own), ("agent_recovery", mend), ("replication", &own)]
@@ -256,12 +268,14 @@ fn no_secret_is_in_logs_metrics_errors_archives_or_pages() {
         // Secrets of tokens are shown only with write access to ACLs.
         responses.push(get(node, "/v1/acl/tokens", &reader).ok().unwrap());
     }
+
     // A prepared query contains its token, which is shown only with write access to ACLs.
     let query = json!({ "Name": "q", "Token": own, "Service": { "Service": "web" } }).to_string();
     server.request("POST", "/v1/query", &own, &query).ok().unwrap();
     responses.push(get(server, "/v1/query", &own));
     responses.push(get(server, "/v1/query/q/explain", &own));
     assert_eq!(responses.last().unwrap().header("x-consul-results-filtered-by-acls"), Some("true"));
+
     for answer in &responses {
         for secret in secrets {
             assert!(!answer.text().contains(secret), "{}", answer.text());
@@ -278,6 +292,7 @@ fn no_secret_is_in_logs_metrics_errors_archives_or_pages() {
         .output()
         .unwrap();
     assert!(debug.status.success(), "{}", String::from_utf8_lossy(&debug.stderr));
+
     let mut texts = vec![debug.stdout, debug.stderr];
     let mut dirs = vec![out.clone()];
     while let Some(dir) = dirs.pop() {
@@ -286,6 +301,7 @@ fn no_secret_is_in_logs_metrics_errors_archives_or_pages() {
         }
     }
     assert!(texts.len() > 5, "{} files in the archive", texts.len());
+
     for args in [["kv", "get", "a/b"].as_slice(), &["members"], &["acl", "token", "read", "-id", "x"]] {
         let mut command = Command::new(causeway());
         command
@@ -296,6 +312,7 @@ fn no_secret_is_in_logs_metrics_errors_archives_or_pages() {
         assert!(!done.status.success(), "{args:?}");
         texts.extend([done.stdout, done.stderr]);
     }
+
     texts.extend(federation.nodes.iter().map(|node| node.log().into_bytes()));
     for text in &texts {
         let text = String::from_utf8_lossy(text);
@@ -304,6 +321,7 @@ fn no_secret_is_in_logs_metrics_errors_archives_or_pages() {
             assert!(line.is_none(), "a secret: {}", line.unwrap_or_default());
         }
     }
+
     // No core dumps, and secrets on disk are readable by this user only.
     for node in &federation.nodes {
         if let Ok(limits) = fs::read_to_string(format!("/proc/{}/limits", node.pid())) {

@@ -94,6 +94,7 @@ fn tokens_exports_and_certificates_protect_a_consul_datacenter() {
         code => Err(code.to_string()),
     });
     wait("DNS to find the exported service", SOON, || caller.resolve("mail.service.old.consul"));
+
     dc1.run(&["acl", "policy", "update", "-name", "dns", "-valid-datacenter", "dc1"]);
     wait("DNS to lose Consul's service", SOON, || {
         let reply = caller.dig("mail.service.old.consul", hickory_proto::rr::RecordType::A)?;

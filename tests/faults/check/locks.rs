@@ -163,6 +163,7 @@ pub fn exclusive(history: &[Operation], ttl: Option<Time>, delay: Time, jumps: &
             _ => {}
         }
     }
+
     let alive_until = |session: Session, at: Time| {
         let Some(ttl) = ttl else { return OPEN };
         // Each renewal extends the life if the previous one had not expired.
@@ -174,6 +175,7 @@ pub fn exclusive(history: &[Operation], ttl: Option<Time>, delay: Time, jumps: &
         }
         until
     };
+
     for op in history {
         let (Call::Renew(session) | Call::Acquire(session), Some(Answer::NoSession)) = (&op.call, &op.answer) else {
             continue;
@@ -184,6 +186,7 @@ pub fn exclusive(history: &[Operation], ttl: Option<Time>, delay: Time, jumps: &
             return Err(format!("session {session} was alive until {until}, and was gone: {op:?}"));
         }
     }
+
     let mut holds: Vec<Hold> = Vec::new();
     for op in history {
         let (Call::Acquire(session), Some(Answer::Done(true))) = (&op.call, &op.answer) else { continue };
@@ -192,6 +195,7 @@ pub fn exclusive(history: &[Operation], ttl: Option<Time>, delay: Time, jumps: &
         let until = end.min(alive_until(*session, op.end));
         holds.push(Hold { session: *session, requested: op.start, from: op.end, until });
     }
+
     for op in history {
         let (Call::Destroy(session), Some(Answer::Done(true))) = (&op.call, &op.answer) else { continue };
         let alive = alive_until(*session, op.start) >= op.end;
@@ -200,6 +204,7 @@ pub fn exclusive(history: &[Operation], ttl: Option<Time>, delay: Time, jumps: &
             lost.push((*session, op.start, op.end));
         }
     }
+
     for (i, a) in holds.iter().enumerate() {
         for b in holds[i + 1..].iter().filter(|b| b.session != a.session) {
             let from = a.from.max(b.from);

@@ -86,6 +86,7 @@ impl Model for Pair {
             Call::CasBoth(expected, _) => state[0] == *expected,
             _ => true,
         };
+
         match (call, answer) {
             (_, Some(Answer::Refused)) => Some(*state),
             (Call::Get(slot), Some(Answer::Value(value))) => (state[*slot] == *value).then_some(*state),
@@ -157,12 +158,14 @@ pub fn check(history: &[Operation]) -> Result<(), String> {
         }
         certain.push(op);
     }
+
     // First without the unconfirmed writes: most make no difference, and trying them all takes long.
     let without = search::check::<Pair>(&certain);
     if without == Verdict::Linearizable {
         return Ok(());
     }
     let quick = certain.len();
+
     // An unconfirmed write matters only if it may explain a failed condition; a deletion, if it may explain a missing value.
     let failed: BTreeSet<Slot> = history.iter().filter_map(Operation::missed).collect();
     unseen.retain(|op| match &op.call {

@@ -32,6 +32,7 @@ pub fn check(sightings: &[Sighting], acknowledged: &BTreeMap<Index, Time>, grace
         highest = highest.max(*index);
         *index = highest;
     }
+
     let mut last: BTreeMap<(usize, (usize, usize)), &Sighting> = BTreeMap::new();
     let mut oldest = 0;
     for seen in sightings {

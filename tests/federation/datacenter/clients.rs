@@ -100,6 +100,7 @@ impl Datacenter {
             return self.detail(format_args!("server {at} says of the lock at {index}: {}", outcome.done));
         }
         assert!(outcome.error.is_empty(), "{}: {key} was refused: {}", self.name, outcome.error);
+
         self.detail(format_args!("server {at} wrote {key} at {index}"));
         self.record_index(&key, index);
         self.served |= self.healed.is_some_and(|first| key == format!("once/{first}"));
@@ -139,6 +140,7 @@ impl Datacenter {
         let once = self.rng.random_bool(0.2);
         let registers = self.rng.random_bool(0.5);
         let makes = self.name == PRIMARY && self.rng.random_bool(0.3);
+
         // After the last fault, a write that can be told from others, until one is acknowledged.
         let expected = self.healed.filter(|_| !self.served);
         if reads && expected.is_none() {
@@ -251,6 +253,7 @@ impl Datacenter {
             holder if holder == id && self.rng.random_bool(0.2) => Verb::Unlock,
             _ => return,
         };
+
         if verb == Verb::Lock {
             // The service checks the delay before it writes.
             let is_delayed = server.expiry.is_delayed(start + now, LOCK_KEY);
@@ -265,6 +268,7 @@ impl Datacenter {
                 return;
             }
         }
+
         let request = ApplyRequest {
             verb: verb.into(),
             key: LOCK_KEY.to_owned(),

@@ -109,6 +109,7 @@ impl Datacenter {
         if !self.served {
             return Some(format!("{name} takes no writes"));
         }
+
         // The cheap check first, since this runs repeatedly.
         if let Some(at) = self.hosts.iter().position(|host| host.gossip.active() != HOST_COUNT - 1) {
             return Some(format!(
@@ -116,6 +117,7 @@ impl Datacenter {
                 self.hosts[at].gossip.active() + 1
             ));
         }
+
         for (at, host) in self.hosts.iter().enumerate() {
             let members = host.gossip.members();
             let alive = members.iter().filter(|member| member.is_alive()).count();
@@ -123,6 +125,7 @@ impl Datacenter {
                 return Some(format!("at {name}-{at} {alive} of {HOST_COUNT} members are alive"));
             }
         }
+
         if let Some(reason) = self.missing_members() {
             return Some(reason);
         }

@@ -16,6 +16,7 @@ impl Datacenter {
             return;
         }
         let (loss, late) = if self.storms > 0 { (0.2, 0.1) } else { (0.005, 0.005) };
+
         // Followers derive a leader's clock offset from its fastest messages, so few of these are late. After the faults none is: a new
         // server votes only after ten seconds of health.
         let late = match &payload {
@@ -29,6 +30,7 @@ impl Datacenter {
             self.random_delay(100, 2_000)
         };
         let is_lost = self.rng.random_bool(loss);
+
         match &payload {
             Payload::Gossip(_) | Payload::Raft(..) if is_lost => return,
             Payload::Gossip(packet) if self.rng.random_bool(0.01) => {
@@ -62,6 +64,7 @@ impl Datacenter {
             let rest = self.hosts[to].paused - now;
             return self.push(rest, DatacenterEvent::Arrive { from, to, payload });
         }
+
         if !self.hosts[to].up {
             if matches!(payload, Payload::ByTcp(_)) && self.runs(from) && self.is_open(to, from) {
                 self.hosts[from].gossip.refused(now, address);
@@ -69,6 +72,7 @@ impl Datacenter {
             }
             return;
         }
+
         match payload {
             Payload::Gossip(packet) => {
                 // A packet that was delayed for long may be refused.

@@ -175,6 +175,7 @@ impl Datacenter {
         if let Some(server) = &mut self.hosts[at].server {
             server.leader_term = Some(leader_term);
         }
+
         if let Some(change) = change {
             self.detail(format_args!("server {at} changes who is in the cluster: {change:?}"));
             let id = |id: u64| usize::try_from(id).expect("identities are small here");
@@ -196,6 +197,7 @@ impl Datacenter {
                 server.raft.change(now, next);
             }
         }
+
         // An operator rules out a downgrade to the first release.
         if raises {
             self.raise(at, feature::KNOWN);

@@ -110,6 +110,7 @@ impl Datacenter {
             let is_healthy = request.checks.iter().all(|check| check.status == "passing");
             self.instances.insert(index, (service.port, is_healthy));
         }
+
         if let Some(Kind::Acl(change)) = entry.command.as_ref().and_then(|command| command.command.as_ref())
             && is_first
         {
@@ -117,6 +118,7 @@ impl Datacenter {
             assert_eq!(returned, None, "{}: entry {index} brings back a token that was deleted here", self.name);
             self.deleted.extend(change.delete.iter().map(|of| of.id.clone()));
         }
+
         if let Some(outcome) = outcome {
             if let Some((_, key, began)) = write {
                 self.on_write_acknowledged(at, key, began, &outcome);
@@ -125,6 +127,7 @@ impl Datacenter {
                 self.respond_to_join(request, answer);
             }
         }
+
         self.check_store(at);
         let Some(server) = &mut self.hosts[at].server else { return };
         if server.raft.kept() > self.max_log_entries && server.raft.applied() == index {

@@ -264,6 +264,7 @@ pub fn spoofed_questions(target: &Target) -> Spoofed {
         all.bytes_out
     };
     let began = Instant::now();
+
     for beat in 1..=750 {
         harness::beat(began + Duration::from_millis(4) * beat);
         for socket in &sockets {
@@ -275,6 +276,7 @@ pub fn spoofed_questions(target: &Target) -> Spoofed {
         }
         collect(&mut all);
     }
+
     harness::wait("the last answers", SOON, || {
         let before = all.bytes_out;
         harness::pause();

@@ -548,6 +548,7 @@ impl Federation {
             }
             nodes.push(Node::new(&format!("{dc}-agent"), &dc, Part::Agent, &dir.0));
         }
+
         let federation = Self { nodes, dir };
         let key = STANDARD.encode(rand::random::<[u8; 32]>());
         for node in &federation.nodes {
@@ -579,6 +580,7 @@ impl Federation {
             "telemetry": {"prometheus_retention_time": "60s"},
             "ports": {"serf_lan": node.serf, "http": node.http, "dns": node.dns, "server": node.rpc},
         });
+
         match node.part {
             Part::Server => {
                 config["server"] = json!(true);
@@ -623,6 +625,7 @@ impl Federation {
                 if alive == size { Ok(()) } else { Err(format!("{alive} of {size} members")) }
             });
         }
+
         let names: Vec<String> = self.nodes.iter().filter(|n| n.part == Part::Agent).map(|n| n.dc.clone()).collect();
         for agent in self.nodes.iter().filter(|n| n.part == Part::Agent) {
             let size = self.nodes.iter().filter(|n| n.dc == agent.dc).count();

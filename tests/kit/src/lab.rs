@@ -390,6 +390,7 @@ impl Walled {
         {
             space.ip(&format!("route add default via {gateway}"));
         }
+
         for (firewall, next) in firewalls.iter().zip([Self::INSIDE, "10.2.0.2", "100.64.1.2"]) {
             firewall.nft(NAT);
             if open {

@@ -86,6 +86,7 @@ impl Knot {
                 zone.push_str(&format!("bench-{service}.service 0 A 10.{service}.0.{instance}\n"));
             }
         }
+
         let path = |name: &str| -> PathBuf { dir.0.join(name) };
         fs::write(path("consul.zone"), zone).unwrap();
         let config = format!(

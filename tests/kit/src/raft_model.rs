@@ -593,6 +593,7 @@ impl<C> Raft<C> {
             };
             Effect::Send(*to, (disk.term, message))
         };
+
         // Sent before the leader's own sync: its disk counts towards the quorum only afterwards.
         let letters: Vec<_> = followers.iter().map(letter).collect();
         self.effects.extend(letters);
@@ -606,6 +607,7 @@ impl<C> Raft<C> {
             }
             return;
         }
+
         if term > self.disk.term {
             self.follow(term);
         }
@@ -694,6 +696,7 @@ impl<C> Raft<C> {
             }
             return (false, self.disk.last().min(before.0.saturating_sub(1)));
         }
+
         let mut index = before.0;
         let mut wrote = false;
         for entry in entries {
@@ -707,6 +710,7 @@ impl<C> Raft<C> {
             self.disk.log.push(entry);
             wrote = true;
         }
+
         if wrote {
             self.write();
         }

@@ -106,6 +106,7 @@ impl Subject {
                 Some(path) => node.start_consul(path, "info"),
             }
         }
+
         federation.settle();
         let subject = Self { federation, consul: binary.is_some() };
         for agent in subject.federation.nodes.iter().filter(|n| n.part == Part::Agent) {

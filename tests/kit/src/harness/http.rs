@@ -87,6 +87,7 @@ fn exchange(
         body.len()
     );
     stream.write_all(head.as_bytes()).map_err(io)?;
+
     // The server may respond before it has read the whole body, and reset the connection afterwards.
     let written = stream.write_all(body);
     let mut bytes = Vec::new();
@@ -95,6 +96,7 @@ fn exchange(
         written.map_err(io)?;
         read.map_err(io)?;
     }
+
     let end = bytes.windows(4).position(|w| w == b"\r\n\r\n").ok_or("no end of the head")?;
     let head = String::from_utf8_lossy(&bytes[..end]).into_owned();
     let mut lines = head.split("\r\n");
