@@ -34,8 +34,9 @@ impl Source {
     }
 
     fn listens(&self) -> bool {
-        let calls = ["Listener::bind(", "Listener::from_std(", "BACKLOG)", "Endpoint::new", "Endpoint::server"];
-        calls.iter().any(|call| self.code.contains(call))
+        let calls = ["Listener::bind(", "Listener::from_std(", "Endpoint::new", "Endpoint::server"];
+        let has_backlog = self.code.contains(".listen(") && self.code.contains("BACKLOG");
+        (has_backlog || calls.iter().any(|call| self.code.contains(call)))
             && !NON_LISTENERS.iter().any(|module| Path::new(&self.module).starts_with(module))
     }
 
@@ -86,8 +87,8 @@ fn entry_points() -> Vec<(&'static str, Vec<String>)> {
     let alpn_values = captures(code(), r"ALPN: [^=;]*=([^;]*);");
 
     // A row of the HTTP API's table begins with the path, the methods and the rule: `"/", GET, Right::Open`.
-    let endpoint_row = r#""(/[^"]*)",\s+(?:GET|PUT|POST|DELETE)\w*,\s+\w+::Open\b"#;
-    let endpoint_rule = r#""/[^"]*",\s+(?:GET|PUT|POST|DELETE)\w*,\s+\w+::(\w+)"#;
+    let endpoint_row = r#""(/[^"]*)",\s+[A-Z_]+,\s+\w+::Open\b"#;
+    let endpoint_rule = r#""/[^"]*",\s+[A-Z_]+,\s+\w+::(\w+)"#;
 
     // A method is named as in `Status/Leader`.
     let method = |path: &str| path.rsplit('.').next().unwrap().to_owned();
