@@ -508,8 +508,8 @@ fn tokens_hold_in_all_datacenters_but_local_ones_and_unknown_ones_are_refused_wi
     });
 
     let listed = |node: &Node| get(node, "/v1/acl/tokens", &root).text();
-    assert!(listed(one).contains(&local_id) && !listed(two).contains(&local_id), "a local token left its site");
-    assert!(listed(two).contains(&own_id) && !listed(one).contains(&own_id), "a local token left its site");
+    assert!(listed(one).contains(&local_id) && !listed(two).contains(&local_id), "a local token left its datacenter");
+    assert!(listed(two).contains(&own_id) && !listed(one).contains(&own_id), "a local token left its datacenter");
     for (node, secret) in [(two, &local), (one, &own)] {
         assert_eq!(status_and_text(&get(node, "/v1/kv/a", secret)), (403, "ACL not found".into()));
     }

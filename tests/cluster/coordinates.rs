@@ -180,7 +180,7 @@ fn what_is_near_comes_first() {
     assert_eq!(agent.cli_line("rtt a b c").0, Some(1));
 
     // Between datacenters: measured by the gateways.
-    wait("a round trip between the sites", SOON, || {
+    wait("a round trip between the datacenters", SOON, || {
         let (code, text) = agent.cli_line("rtt -wan dc1-server-1.dc1 dc2-server-1.dc2");
         let ms = text.split(' ').nth(5).and_then(|ms| ms.parse::<f64>().ok());
         // Two unknown positions are 0.02 ms apart.

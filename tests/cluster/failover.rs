@@ -26,7 +26,7 @@ fn a_prepared_query_goes_to_the_other_datacenter() {
     let id = created["ID"].as_str().unwrap().to_owned();
 
     // Healthy only in dc2: found by name and by ID, and the response names the datacenter.
-    let found = wait("the instance at the other site", SOON, || {
+    let found = wait("the instance at the other datacenter", SOON, || {
         let found = here.get("/v1/query/geo/execute").json()?;
         if found["Nodes"].as_array().is_some_and(|nodes| nodes.len() == 1) { Ok(found) } else { Err(found.to_string()) }
     });
@@ -47,7 +47,7 @@ fn a_prepared_query_goes_to_the_other_datacenter() {
 
     // With a healthy local instance, this datacenter answers.
     here.put("/v1/agent/service/register", r#"{"Name":"web","Port":82,"Tags":["a"]}"#).ok().unwrap();
-    wait("the instance of this site", SOON, || {
+    wait("the instance of this datacenter", SOON, || {
         let found = here.get("/v1/query/geo/execute").json()?;
         if found["Datacenter"] == "dc1" && found["Failovers"] == 0 { Ok(()) } else { Err(found.to_string()) }
     });
@@ -117,7 +117,7 @@ fn plain_names_fall_over_and_come_back() {
     assert_eq!(written, (true, "Config entry written: service-resolver/web\n".to_owned()));
 
     for agent in [here, there] {
-        wait("the definition at both sites", SOON, || {
+        wait("the definition at both datacenters", SOON, || {
             let entry = agent.get("/v1/config/service-resolver/web").json()?;
             if entry["Failover"] == json!({"*": {"Nearest": true}}) { Ok(()) } else { Err(entry.to_string()) }
         });

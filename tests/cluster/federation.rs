@@ -159,7 +159,7 @@ fn killed_servers_cost_no_answers() {
         // A stale read may reach a server that does not have the write yet.
         wait("a stale read of it", SOON, || agent.get("/v1/kv/b?raw&stale").ok().map(|_| ()));
         let other = if dc == "dc1" { "dc2" } else { "dc1" };
-        wait("the other site still asks this one", SOON, || {
+        wait("the other datacenter still asks this one", SOON, || {
             federation.agent(other).get(&format!("/v1/kv/b?raw&dc={dc}")).ok().map(|_| ())
         });
         federation.node_mut(&leader).start();

@@ -159,7 +159,7 @@ fn an_outbound_only_datacenter_joins_and_stays_linked() {
     wait("dc2 to ask", SOON, || answers(there, "dc1"));
 
     for (node, name) in [(here, "dc2-server-1.node.dc2.consul."), (there, "dc1-agent.node.dc1.consul.")] {
-        wait("DNS of the other site", SOON, || match node.dig(name, RecordType::A)?.answers.len() {
+        wait("DNS of the other datacenter", SOON, || match node.dig(name, RecordType::A)?.answers.len() {
             1 => Ok(()),
             n => Err(format!("{n} answers for {name}")),
         });

@@ -74,7 +74,7 @@ fn a_storm_of_handshakes_passes() {
             max = max.max(if n % 100 == 0 { resident_kib(node) } else { 0 });
         }
         drop(connections);
-        wait("the other site's answer", SOON, || {
+        wait("the other datacenter's answer", SOON, || {
             let answer = federation.agent("dc1").get("/v1/catalog/nodes?dc=dc2").ok()?;
             if answer.json()?.as_array().is_some_and(|nodes| !nodes.is_empty()) { Ok(()) } else { Err(answer.text()) }
         });

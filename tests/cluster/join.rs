@@ -214,7 +214,7 @@ fn a_datacenter_joins_with_one_command() {
     wait("dc2 to answer for dc1", SOON, || there.get("/v1/catalog/nodes?dc=dc1").ok().map(|_| ()));
 
     for (node, name) in [(here, "dc2-server.node.dc2.consul."), (there, "dc1-agent.node.dc1.consul.")] {
-        wait("DNS of the other site", SOON, || match node.dig(name, RecordType::A)?.answers.len() {
+        wait("DNS of the other datacenter", SOON, || match node.dig(name, RecordType::A)?.answers.len() {
             1 => Ok(()),
             n => Err(format!("{n} answers for {name}")),
         });

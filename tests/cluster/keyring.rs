@@ -194,7 +194,7 @@ fn who_does_not_answer_is_named() {
 
     federation.node_mut("dc2-gateway").kill();
     let agent = federation.agent("dc1");
-    wait("the list to be of one site", SOON, || {
+    wait("the list to be of one datacenter", SOON, || {
         let pools = list(agent);
         let gone = pools.iter().find(|p| p["Datacenter"] == "dc2").and_then(|p| p["Error"].as_str());
         if gone.is_some() { Ok(()) } else { Err(format!("{pools:?}")) }

@@ -435,7 +435,7 @@ fn a_method_is_of_its_datacenter_and_a_global_token_is_the_primarys() {
     made(one, "/v1/acl/binding-rule", &rule("all"));
     assert_eq!(login(two, "all", &jwt), (403, "ACL not found".into()));
     let global = let_in(one, "all", &jwt);
-    let own = wait("the token at the other site", SOON, || get(two, "/v1/acl/token/self", &global).json());
+    let own = wait("the token at the other datacenter", SOON, || get(two, "/v1/acl/token/self", &global).json());
     assert_eq!((&own["Local"], &own["ServiceIdentities"]), (&json!(false), &json!([{ "ServiceName": "web" }])));
 
     let service =
@@ -452,7 +452,7 @@ fn a_method_is_of_its_datacenter_and_a_global_token_is_the_primarys() {
 
     // Deleting an auth method deletes its own tokens everywhere, and no others.
     let again = let_in(one, "all", &jwt);
-    wait("the token at the other site", SOON, || get(two, "/v1/acl/token/self", &again).json());
+    wait("the token at the other datacenter", SOON, || get(two, "/v1/acl/token/self", &again).json());
     assert_eq!(two.request("DELETE", "/v1/acl/auth-method/all", ROOT, "").code, 200);
     assert_eq!(one.request("DELETE", "/v1/acl/auth-method/all", ROOT, "").code, 200);
     assert_eq!(get(one, "/v1/acl/token/self", &again).code, 403);

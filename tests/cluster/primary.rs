@@ -106,7 +106,7 @@ fn the_primary_is_moved_by_a_command_and_nothing_is_lost() {
         writers.into_iter().map(|writer| writer.join().unwrap()).collect()
     });
     let counts: Vec<_> = made.iter().map(|(surviving, gone)| (surviving.len(), gone.len())).collect();
-    println!("kept and deleted at each site: {counts:?}");
+    println!("kept and deleted at each datacenter: {counts:?}");
     let ids = |node: &Node| -> Result<Vec<String>, String> {
         let all = get(node, "/v1/acl/tokens", &root).json()?;
         Ok(all.as_array().unwrap().iter().map(|it| text(it, "AccessorID")).collect())

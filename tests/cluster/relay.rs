@@ -132,7 +132,7 @@ fn each_cable_is_pulled_in_turn() {
             wait(&format!("{from} to refuse for {to}"), SOON, || {
                 answers("dc1", other).expect("the other cable is in its place");
                 answers(other, "dc1").expect("the other cable is in its place");
-                answers(cut, cut).expect("its own site needs no cable");
+                answers(cut, cut).expect("its own datacenter needs no cable");
                 let answer = key(from, to);
                 let clear = answer.text().starts_with("Remote DC has no server currently reachable");
                 if answer.code == 500 && clear { Ok(()) } else { Err(format!("{} {}", answer.code, answer.text())) }

@@ -294,7 +294,7 @@ fn a_frozen_datacenter_costs_the_others_nothing() {
     for (before, after) in before.iter().zip(&after) {
         assert!(*after < before + 16_384, "memory of those who ask: {before} to {after} KiB");
     }
-    wait("the site to answer again", SOON, || match here.get("/v1/kv/key?dc=dc2").code {
+    wait("the datacenter to answer again", SOON, || match here.get("/v1/kv/key?dc=dc2").code {
         404 => Ok(()),
         code => Err(format!("{code}")),
     });
@@ -313,7 +313,7 @@ fn without_a_quorum_here_remote_and_cached_reads_go_on() {
     }
     federation.settle();
     let leader = federation.leader("dc1");
-    wait("a warm name of this site", SOON, || {
+    wait("a warm name of this datacenter", SOON, || {
         match federation.agent("dc1").dig("consul.service.consul.", RecordType::SRV)? {
             reply if reply.answers.len() == 2 => Ok(()),
             reply => Err(format!("{reply:?}")),

@@ -61,11 +61,11 @@ fn all_certificates_expire_at_once_and_come_back() {
         let agent = federation.agent(dc);
         agent.put("/v1/kv/own", dc).ok().unwrap();
         agent.put("/v1/agent/service/register", r#"{"Name":"web","Port":80}"#).ok().unwrap();
-        wait("the site's own answers", SOON, || local(&federation, dc));
+        wait("the datacenter's own answers", SOON, || local(&federation, dc));
     }
 
     let far = |federation: &Federation| read(federation.agent("dc1"), "/v1/kv/own?raw&dc=dc2", "dc2");
-    wait("the other site's answer", SOON, || far(&federation));
+    wait("the other datacenter's answer", SOON, || far(&federation));
     let before = ["dc1", "dc2"].map(|dc| indexes(&federation, dc));
 
     // They expire, and the link breaks, so that it has to be established again. A frozen gateway's links time out within 8 s.
@@ -94,7 +94,7 @@ fn all_certificates_expire_at_once_and_come_back() {
         };
         if ["dc1", "dc2"].into_iter().any(refusals) { Ok(()) } else { Err("no gateway refused any".to_owned()) }
     });
-    assert!(far(&federation).is_err(), "sites are linked by certificates that have expired");
+    assert!(far(&federation).is_err(), "datacenters are linked by certificates that have expired");
     assert_eq!(["dc1", "dc2"].map(|dc| indexes(&federation, dc)), before, "something was written meanwhile");
 
     turn_all(&control, 0);
@@ -102,7 +102,7 @@ fn all_certificates_expire_at_once_and_come_back() {
     wait("the link to be up again", SOON, || far(&federation));
     println!("{rounds} rounds of local reads with all certificates expired; linked again after {:?}", began.elapsed());
     for dc in ["dc1", "dc2"] {
-        wait("the site's own answers", SOON, || local(&federation, dc));
+        wait("the datacenter's own answers", SOON, || local(&federation, dc));
     }
     assert_eq!(["dc1", "dc2"].map(|dc| indexes(&federation, dc)), before, "something was written when all came back");
 }

@@ -324,8 +324,8 @@ pub(crate) fn run() {
     let seconds = Duration::from_secs;
 
     let (all, started) = world.join("dc2", false);
-    show("both ways by API and DNS, from `federation join` on, with all of the site's starts", all, seconds(1));
-    println!("of it since the site's server and gateway were started: {started:?}");
+    show("both ways by API and DNS, from `federation join` on, with all of the datacenter's starts", all, seconds(1));
+    println!("of it since the datacenter's server and gateway were started: {started:?}");
     world.await_path("dc2", "dc1", "quic");
     world.only_one_port();
     println!("{} packets of UDP to port 443 of the hub, none to another", world.lab.hub.counted("quic"));
