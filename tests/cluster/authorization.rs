@@ -10,15 +10,8 @@ use std::net::TcpStream;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
-use causeway_proto::channel::{Channel, Request};
-use causeway_proto::meta::{FILTERED, Meta};
-use causeway_proto::method;
-use causeway_proto::rejection::Reason;
 use causeway_testkit::harness::{Federation, Node, SOON, causeway, http, wait};
-use http_body_util::{BodyExt, Full};
 use serde_json::{Value, json};
-use tonic::body::Body;
 
 use super::acl::{bootstrap, get, status_and_text, text, token};
 
@@ -482,53 +475,4 @@ fn no_trick_of_paths_headers_or_keys_leads_around_the_gate() {
         let forged = log.lines().find(|line| !line.starts_with("20"));
         assert!(forged.is_none() && log.lines().count() > 100, "{forged:?}");
     }
-}
-
-/// Makes a gRPC call as a client of the servers. Returns status, reason, message, and whether the response was filtered.
-async fn call(channel: &Channel, path: &str, token: Option<&str>) -> (tonic::Code, Reason, String, bool) {
-    call_with(channel, path, token, &[]).await
-}
-
-/// As [`call`], with a message of less than 256 bytes.
-async fn call_with(
-    channel: &Channel,
-    path: &str,
-    token: Option<&str>,
-    body: &[u8],
-) -> (tonic::Code, Reason, String, bool) {
-    let message = Bytes::from([&[0, 0, 0, 0, u8::try_from(body.len()).unwrap()], body].concat());
-    let request = || {
-        let mut request = Request::new(Body::new(Full::new(message.clone())));
-        *request.method_mut() = ::http::Method::POST;
-        *request.uri_mut() = path.parse().unwrap();
-        request.headers_mut().insert("content-type", "application/grpc".parse().unwrap());
-        request.headers_mut().insert("te", "trailers".parse().unwrap());
-        Meta { token: token.map(str::to_owned), ..Meta::default() }.write(request.headers_mut());
-        request
-    };
-    let began = Instant::now();
-    let response = loop {
-        match channel.call(request()).await {
-            Ok(response) => break response,
-            // A channel gives up connecting after one second.
-            Err(broken) if !broken.sent && began.elapsed() < SOON => {}
-            Err(broken) => return (tonic::Code::Unavailable, Reason::Unreachable, broken.to_string(), false),
-        }
-    };
-    let filtered = response.headers().contains_key(FILTERED);
-    let (parts, mut body) = response.into_parts();
-    let mut status = tonic::Status::from_header_map(&parts.headers);
-
-    // A view is endless; its first event suffices.
-    while status.is_none()
-        && let Some(Ok(frame)) = body.frame().await
-    {
-        if let Some(trailers) = frame.trailers_ref() {
-            status = tonic::Status::from_header_map(trailers);
-        } else if path.ends_with("Views/Subscribe") {
-            break;
-        }
-    }
-    let status = status.unwrap_or_else(|| tonic::Status::ok(""));
-    (status.code(), Reason::of(&status), status.message().to_owned(), filtered)
 }

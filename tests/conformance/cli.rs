@@ -82,7 +82,7 @@ pub fn run(subject: &Subject, node: &Node, line: &str, input: &str) -> String {
     let _ = stdin.write_all(input.as_bytes());
     drop(stdin);
     let streams = [read(child.stdout.take().unwrap()), read(child.stderr.take().unwrap())];
-    let code = wait_for_exit(line, &mut child).code();
+    let code = wait_for_exit(line, child).code();
 
     // Difference `later-fields`.
     let later: &[&str] = match line.contains("auth-method list") {

@@ -47,7 +47,6 @@ use rand::{RngExt, SeedableRng};
 use self::locks::Lock;
 use self::membership::LeaderTerm;
 use crate::joining::Request;
-use crate::tokens;
 use crate::trace::Trace;
 
 /// The first machines of a datacenter are its servers.

@@ -356,6 +356,6 @@ impl Federation {
         });
         let open = open.or_else(|| self.failovers.iter().find_map(|it| it.unrecovered(&self.datacenters, &self.wan)));
         let open = open.or_else(|| self.tunnels.iter().find_map(|it| it.unrecovered(healed, &self.wan)));
-        open.or_else(|| unknown(&self.wan)).or_else(|| self.wan.unrecovered())
+        open.or_else(|| unknown(&self.wan)).or_else(|| self.wan.unsettled())
     }
 }

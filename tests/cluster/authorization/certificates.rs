@@ -4,24 +4,78 @@ use std::fs;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::process::Command;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
+use bytes::Bytes;
 use causeway_certs::Role;
 use causeway_certs::authority::Authority;
 use causeway_certs::certificates::{Kind as For, Subject};
 use causeway_certs::material::{Files, Material};
+use causeway_proto::channel::{Channel, Request};
+use causeway_proto::meta::{FILTERED, Meta};
 use causeway_proto::method::{self, Kind};
 use causeway_proto::rejection::Reason;
 use causeway_proto::status::ExportsRequest;
 use causeway_rpc::dial::Dialer;
 use causeway_server::access::acl::authorize::{Need, TABLE};
 use causeway_testkit::harness::{Federation, Node, Part, SOON, causeway, wait};
+use http_body_util::{BodyExt, Full};
 use prost::Message;
 use serde_json::json;
+use tonic::body::Body;
 
 use super::KEY;
-use crate::acl::{bootstrap, text, token};
+use crate::acl::bootstrap;
 use crate::tls_reload::TlsClient;
+
+/// Makes a gRPC call as a client of the servers. Returns status, reason, message, and whether the response was filtered.
+async fn call(channel: &Channel, path: &str, token: Option<&str>) -> (tonic::Code, Reason, String, bool) {
+    call_with(channel, path, token, &[]).await
+}
+
+/// As [`call`], with a message of less than 256 bytes.
+async fn call_with(
+    channel: &Channel,
+    path: &str,
+    token: Option<&str>,
+    body: &[u8],
+) -> (tonic::Code, Reason, String, bool) {
+    let message = Bytes::from([&[0, 0, 0, 0, u8::try_from(body.len()).unwrap()], body].concat());
+    let request = || {
+        let mut request = Request::new(Body::new(Full::new(message.clone())));
+        *request.method_mut() = ::http::Method::POST;
+        *request.uri_mut() = path.parse().unwrap();
+        request.headers_mut().insert("content-type", "application/grpc".parse().unwrap());
+        request.headers_mut().insert("te", "trailers".parse().unwrap());
+        Meta { token: token.map(str::to_owned), ..Meta::default() }.write(request.headers_mut());
+        request
+    };
+    let began = Instant::now();
+    let response = loop {
+        match channel.call(request()).await {
+            Ok(response) => break response,
+            // A channel gives up connecting after one second.
+            Err(broken) if !broken.sent && began.elapsed() < SOON => {}
+            Err(broken) => return (tonic::Code::Unavailable, Reason::Unreachable, broken.to_string(), false),
+        }
+    };
+    let filtered = response.headers().contains_key(FILTERED);
+    let (parts, mut body) = response.into_parts();
+    let mut status = tonic::Status::from_header_map(&parts.headers);
+
+    // A view is endless; its first event suffices.
+    while status.is_none()
+        && let Some(Ok(frame)) = body.frame().await
+    {
+        if let Some(trailers) = frame.trailers_ref() {
+            status = tonic::Status::from_header_map(trailers);
+        } else if path.ends_with("Views/Subscribe") {
+            break;
+        }
+    }
+    let status = status.unwrap_or_else(|| tonic::Status::ok(""));
+    (status.code(), Reason::of(&status), status.message().to_owned(), filtered)
+}
 
 fn material(federation: &Federation, dir: &Path, of: &str) -> Files {
     Files {

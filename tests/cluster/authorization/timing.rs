@@ -2,7 +2,6 @@
 
 use std::time::{Duration, Instant};
 
-use causeway_proto::method;
 use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};

@@ -9,7 +9,7 @@ use causeway_testkit::harness::{Federation, Node, Part, SOON, causeway, http, wa
 use serde_json::{Value, json};
 
 use super::start_datacenter;
-use crate::acl::{get, lacks, status_and_text, text, token};
+use crate::acl::{get, lacks, text, token};
 
 fn set(node: &Node, tokens: &Value) {
     node.edit_config(|config| config["acl"]["tokens"] = tokens.clone());
