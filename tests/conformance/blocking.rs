@@ -142,12 +142,16 @@ fn services_wake_alone(subject: &Subject) {
             let found = agent.get(&format!("/v1/catalog/service/{other}")).json()?;
             if found == json!([]) { Ok(()) } else { Err(found.to_string()) }
         });
-        assert!(!waiting.over(), "{path} was woken by another service");
-        agent.put("/v1/agent/check/warn/service:watched-1?note=woken", "").ok().unwrap();
+        // Consul gives a list of checks the index of all checks, so there another service's check may end the query.
+        let has_shared_index = subject.consul && path.contains("/checks/");
+        assert!(has_shared_index || !waiting.over(), "{path} was woken by another service");
+
         // The catalog's response has no checks, so Consul wakes that query only when the instance itself changes.
         let has_checks = !path.contains("catalog");
         if subject.consul && !has_checks {
             register_at(agent, "watched", "watched-1", 2);
+        } else {
+            agent.put("/v1/agent/check/warn/service:watched-1?note=woken", "").ok().unwrap();
         }
         let (answer, _) = waiting.end();
         if has_checks || subject.consul {
