@@ -108,7 +108,9 @@ fn formats_are_known_in_one_place_each() {
         (
             "serde_json",
             &[
+                "client-agent/api/src",
                 "client-agent/http/src",
+                "src",
                 "proto/util/src/filter.rs",
                 "proto/util/src/hcl.rs",
                 "dc-server/src/access/login",

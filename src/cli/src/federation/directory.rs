@@ -201,7 +201,7 @@ impl Datacenter {
 
     /// The packaged service unit, adapted to this directory. `None`: its path cannot be written in a unit.
     pub(super) fn unit(&self) -> Option<String> {
-        let unit = include_str!("../../../packaging/causeway.service");
+        let unit = include_str!("../../causeway.service");
         let dir = if self.dir.is_empty() { "/etc/causeway/" } else { self.dir.as_str() };
         let place = format!("{dir}{}", self.name);
         is_plain(dir)
