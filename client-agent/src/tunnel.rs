@@ -59,5 +59,5 @@ pub mod window;
 
 pub use runtime::{
     Addressing, AdmissionParts, Counts, Gateways, GatewaysByName, ListenerStatus, LocalPorts, LocalServices, Parts,
-    Reach, RegisteredService, Services, ServicesParts, UnknownTarget, admitting,
+    Tunnel, RegisteredService, Services, TunnelServerParts, UnknownTarget, admitting,
 };

@@ -39,7 +39,7 @@ use causeway_proto::coordinate::coordinates_server::CoordinatesServer;
 use causeway_proto::coordinate::{NodeCoordinate, Site};
 use causeway_proto::health::health_server::HealthServer;
 use causeway_proto::kv::kv_server::KvServer;
-use causeway_proto::meta::{AnswerMeta, IdempotencyKey, Meta, grpc_timeout};
+use causeway_proto::meta::{ResponseMeta, IdempotencyKey, Meta, grpc_timeout};
 use causeway_proto::operator::operator_server::OperatorServer;
 use causeway_proto::operator::{Autopilot, HealthReply, RemovePeerRequest};
 use causeway_proto::query::queries_server::QueriesServer;
@@ -222,9 +222,9 @@ impl<L: Log> Handlers<L> {
         )))
     }
 
-    fn answer(&self, index: u64) -> AnswerMeta {
+    fn answer(&self, index: u64) -> ResponseMeta {
         let Contact { known_leader, last_contact, .. } = self.log.contact();
-        AnswerMeta { index, known_leader, last_contact, filtered: false }
+        ResponseMeta { index, known_leader, last_contact, filtered: false }
     }
 
     /// Reads, as a blocking query if the request's headers ask for one.

@@ -11,7 +11,7 @@ use std::time::{Instant, SystemTime};
 
 use arc_swap::ArcSwap;
 use causeway_agent::failover::Failover;
-use causeway_agent::tunnel::Reach;
+use causeway_agent::tunnel::Tunnel;
 use causeway_agent::views::Views;
 use causeway_certs::material::{LoadError, Material};
 use causeway_util::tasks::Tasks;
@@ -79,7 +79,7 @@ pub struct Sources {
     pub failover: Option<Failover>,
     /// The tunnel to services of other datacenters; `None`: off.
     // rename-later: tunnel
-    pub reach: Option<Reach>,
+    pub reach: Option<Tunnel>,
     /// The certificate of encrypted listeners.
     pub material: Option<Arc<Material>>,
 }
@@ -205,7 +205,7 @@ impl Dns {
 }
 
 /// Validates a configuration and loads its files.
-fn setup(config: Config, tunnel: Option<Reach>) -> Result<Setup, ConfigError> {
+fn setup(config: Config, tunnel: Option<Tunnel>) -> Result<Setup, ConfigError> {
     let connections = Connections::new(&config.recursors, config.recursor_ca_file.as_ref())?;
     let mut setup = Setup::new(config)?;
     setup.connections = Arc::new(connections);

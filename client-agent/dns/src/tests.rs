@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use causeway_agent::tunnel::{LocalPorts, Parts, Reach};
+use causeway_agent::tunnel::{LocalPorts, Parts, Tunnel};
 use causeway_agent::views::fake::{Fake, instance};
 use causeway_agent::views::{Limits, Views};
 use causeway_proto::channel::Channel;
@@ -300,7 +300,7 @@ async fn a_virtual_name_is_missing_only_where_that_is_known() {
         names_file: None,
         local_ports: Arc::new(LocalPorts::new),
     };
-    let reach = Some(Reach::start(parts, stop.clone()));
+    let reach = Some(Tunnel::start(parts, stop.clone()));
     let sources = Sources { views, failover: None, reach, material: None };
     let dns = Dns::start(config(), sources, stop.clone()).unwrap();
     for (name, code, reason) in [("web", ResponseCode::ServFail, Some(22)), ("nothing", ResponseCode::NXDomain, None)] {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use causeway_proto::catalog::ServicesReply;
-use causeway_proto::meta::AnswerMeta;
+use causeway_proto::meta::ResponseMeta;
 use http::{HeaderMap, HeaderName, header};
 use parking_lot::{Mutex, MutexGuard};
 
@@ -100,7 +100,7 @@ impl ResponseCache {
         key: String,
         headers: &HeaderMap,
         fetch: Fetch<ServicesReply>,
-    ) -> Result<(Arc<(ServicesReply, AnswerMeta)>, Option<Duration>), Failure> {
+    ) -> Result<(Arc<(ServicesReply, ResponseMeta)>, Option<Duration>), Failure> {
         self.0.services.get(key, max_age(headers), fetch).await
     }
 

@@ -10,12 +10,12 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use causeway_agent::acl::{AclError, TokenIdentity};
 use causeway_agent::tunnel::host::{Host, Kind};
-use causeway_agent::tunnel::{Addressing, Reach};
+use causeway_agent::tunnel::{Addressing, Tunnel};
 use causeway_api::filter_fields::Shape;
 use causeway_api::render::{Rendering, Seq};
 use causeway_proto::access::{self, Access, Authorizer, Permission, TokenKind};
 use causeway_proto::channel::Channel;
-use causeway_proto::meta::{AnswerMeta, Consistency, MAX_WAIT, Meta};
+use causeway_proto::meta::{ResponseMeta, Consistency, MAX_WAIT, Meta};
 use causeway_proto::rejection::Reason;
 use causeway_proto::trace::Trace;
 use causeway_proto::{member, registration};
@@ -285,7 +285,7 @@ impl Call<'_> {
 
     /// Connections to services of other datacenters; `None`: there are none, or the client runs on another machine, where virtual addresses
     /// lead nowhere.
-    pub(crate) fn tunnel(&self) -> Option<&Reach> {
+    pub(crate) fn tunnel(&self) -> Option<&Tunnel> {
         let is_here = self.from.is_none_or(|from| from.to_canonical().is_loopback());
         self.ctx.reach.as_ref().filter(|_| is_here)
     }
@@ -356,7 +356,7 @@ where
 }
 
 /// Makes one call with a timeout, which a blocking read has in addition to its `wait`.
-pub(crate) async fn once<T, F>(meta: &Meta, call: F) -> Result<(T, AnswerMeta), Failure>
+pub(crate) async fn once<T, F>(meta: &Meta, call: F) -> Result<(T, ResponseMeta), Failure>
 where
     F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
 {
@@ -366,7 +366,7 @@ where
     };
     match tokio::time::timeout(deadline, call).await {
         Ok(Ok(response)) => {
-            let answer = AnswerMeta::of(&response);
+            let answer = ResponseMeta::of(&response);
             Ok((response.into_inner(), answer))
         }
         Ok(Err(status)) => Err(Failure::from_status(&status, meta.datacenter.is_some())),
@@ -380,7 +380,7 @@ pub(crate) fn timed_out(deadline: Duration) -> Failure {
 }
 
 /// Makes a read. If a stale response is older than `max_stale`, repeats the read at the leader.
-pub(crate) async fn current<T, F, Fut>(options: &mut Options, call: F) -> Result<(T, AnswerMeta), Failure>
+pub(crate) async fn current<T, F, Fut>(options: &mut Options, call: F) -> Result<(T, ResponseMeta), Failure>
 where
     F: Fn(Meta) -> Fut,
     Fut: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
@@ -414,7 +414,7 @@ pub(crate) fn acl_failure(error: AclError) -> Failure {
 }
 
 /// Adds the headers of reads of the catalog and of health.
-pub(crate) fn headed(reply: Reply, answer: &AnswerMeta, options: &Options) -> Reply {
+pub(crate) fn headed(reply: Reply, answer: &ResponseMeta, options: &Options) -> Reply {
     reply.meta(answer).effective(options.meta.consistency)
 }
 

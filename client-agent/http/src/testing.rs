@@ -22,7 +22,7 @@ use causeway_proto::health::{self};
 use causeway_proto::kv::kv_server::{Kv, KvServer};
 use causeway_proto::kv::{self, Entry, Verb};
 use causeway_proto::member::{Member, MemberStatus, Members, tag};
-use causeway_proto::meta::{AnswerMeta, Meta};
+use causeway_proto::meta::{ResponseMeta, Meta};
 use causeway_proto::registration;
 use causeway_proto::rejection::{NO_PATH, Reason};
 use causeway_proto::services::Services;
@@ -173,7 +173,7 @@ impl Servers {
     }
 
     fn answer<T>(&self, message: T) -> Response<T> {
-        AnswerMeta { index: *self.index.borrow(), known_leader: true, ..AnswerMeta::default() }.response(message)
+        ResponseMeta { index: *self.index.borrow(), known_leader: true, ..ResponseMeta::default() }.response(message)
     }
 }
 

@@ -7,7 +7,7 @@ use causeway_api::decode::{BAD_CHECK_STATUS, CHECK_FIELDS, DecodeError, Fields, 
 use serde_json::Value;
 
 use crate::registry::state::{NODE_MAINTENANCE, SERVICE_MAINTENANCE_PREFIX, SavedState};
-use crate::registry::{CheckDefinition, CheckKind, Folder, Registration, Secret, ServiceDefinition, Status};
+use crate::registry::{CheckDefinition, CheckKind, Subdirectory, Registration, Secret, ServiceDefinition, Status};
 
 /// The reason why a file of Consul holds no registration.
 #[derive(Debug, thiserror::Error)]
@@ -15,11 +15,11 @@ use crate::registry::{CheckDefinition, CheckKind, Folder, Registration, Secret, 
 pub struct InvalidFile(String);
 
 /// Decodes one file of a directory. `unix`: the wall-clock time.
-pub fn consul_registration(subdirectory: Folder, bytes: &[u8], unix: Duration) -> Result<Registration, InvalidFile> {
+pub fn consul_registration(subdirectory: Subdirectory, bytes: &[u8], unix: Duration) -> Result<Registration, InvalidFile> {
     let decoded = decode::parse(bytes).and_then(|file| match subdirectory {
-        Folder::Services => service(&file).map(Box::new).map(Registration::Service),
-        Folder::Checks => check(&file).map(Box::new).map(Registration::Check),
-        Folder::States => state(&file, unix).map(Registration::State),
+        Subdirectory::Services => service(&file).map(Box::new).map(Registration::Service),
+        Subdirectory::Checks => check(&file).map(Box::new).map(Registration::Check),
+        Subdirectory::States => state(&file, unix).map(Registration::State),
     });
     decoded.map_err(|error| InvalidFile(error.0))
 }

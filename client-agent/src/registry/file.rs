@@ -32,8 +32,7 @@ pub(super) enum DecodeError {
 
 /// Directory of a record, which has the same name in Consul.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-// rename-later: Subdirectory
-pub enum Folder {
+pub enum Subdirectory {
     /// Definitions of services.
     Services,
     /// Definitions of checks.
@@ -42,7 +41,7 @@ pub enum Folder {
     States,
 }
 
-impl Folder {
+impl Subdirectory {
     /// All directories, in the order in which they are loaded.
     pub const ALL: [Self; 3] = [Self::Services, Self::Checks, Self::States];
 

@@ -13,7 +13,7 @@ use causeway_util::files;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{mpsc, oneshot, watch};
 
-use super::file::{self, DecodeError, Folder};
+use super::file::{self, DecodeError, Subdirectory};
 use super::state::{ChangeError, Effect, Local, RegisterError, SavedState, State};
 use crate::registry::policy::Policy;
 
@@ -108,7 +108,7 @@ pub fn save_all(dir: &Path, node: &str, registrations: Vec<Registration>) -> io:
             Registration::Check(it) => (it.id.clone(), state.restore_check(*it, now)),
             Registration::State(saved) => {
                 let bytes = Some(file::encode_saved(&saved, unix()));
-                writes.push(FileWrite { subdirectory: Folder::States, id: saved.check_id, bytes });
+                writes.push(FileWrite { subdirectory: Subdirectory::States, id: saved.check_id, bytes });
                 continue;
             }
         };
@@ -120,7 +120,7 @@ pub fn save_all(dir: &Path, node: &str, registrations: Vec<Registration>) -> io:
     let services = state.local().services.values().map(|service| Effect::WriteService(service.clone()));
     let checks = state.local().checks.values().map(|check| Effect::WriteCheck(check.clone()));
     writes.extend(services.chain(checks).map(|effect| write_of(&effect, now)));
-    for subdirectory in Folder::ALL {
+    for subdirectory in Subdirectory::ALL {
         std::fs::create_dir_all(dir.join(subdirectory.name()))?;
     }
     writes.iter().try_for_each(|write| write_one(dir, write, true))
@@ -159,7 +159,7 @@ struct Job {
 }
 
 struct FileWrite {
-    subdirectory: Folder,
+    subdirectory: Subdirectory,
     id: String,
     /// `None`: remove.
     bytes: Option<Vec<u8>>,
@@ -187,7 +187,7 @@ impl Registry {
         let mut state = State::new(node.to_owned(), policy);
         let mut disk = None;
         if let Some(dir) = data_dir {
-            for subdirectory in Folder::ALL {
+            for subdirectory in Subdirectory::ALL {
                 let path = dir.join(subdirectory.name());
                 std::fs::create_dir_all(&path).map_err(|source| OpenError::Directory { path, source })?;
             }
@@ -446,15 +446,15 @@ impl Registry {
 
 fn write_of(effect: &Effect, now: Instant) -> FileWrite {
     let (subdirectory, id, bytes) = match effect {
-        Effect::WriteService(s) => (Folder::Services, &s.service.id, Some(file::encode_service(s))),
-        Effect::RemoveService(id) => (Folder::Services, id, None),
-        Effect::WriteCheck(c) => (Folder::Checks, &c.check.id, Some(file::encode_check(c))),
-        Effect::RemoveCheck(id) => (Folder::Checks, id, None),
+        Effect::WriteService(s) => (Subdirectory::Services, &s.service.id, Some(file::encode_service(s))),
+        Effect::RemoveService(id) => (Subdirectory::Services, id, None),
+        Effect::WriteCheck(c) => (Subdirectory::Checks, &c.check.id, Some(file::encode_check(c))),
+        Effect::RemoveCheck(id) => (Subdirectory::Checks, id, None),
         Effect::WriteState(c) => {
             let left = c.ttl_deadline.map(|d| d.saturating_duration_since(now)).unwrap_or_default();
-            (Folder::States, &c.check.id, Some(file::encode_state(c, left, unix())))
+            (Subdirectory::States, &c.check.id, Some(file::encode_state(c, left, unix())))
         }
-        Effect::RemoveState(id) => (Folder::States, id, None),
+        Effect::RemoveState(id) => (Subdirectory::States, id, None),
     };
     FileWrite { subdirectory, id: id.clone(), bytes }
 }
@@ -498,7 +498,7 @@ fn write_one(dir: &Path, write: &FileWrite, sync: bool) -> io::Result<()> {
 fn load(dir: &Path, state: &mut State) -> Result<(), OpenError> {
     let now = now();
     let unix = unix();
-    for subdirectory in Folder::ALL {
+    for subdirectory in Subdirectory::ALL {
         let path = dir.join(subdirectory.name());
         let entries = std::fs::read_dir(&path).map_err(|source| OpenError::Directory { path: path.clone(), source })?;
         let mut files: Vec<_> = entries.filter_map(Result::ok).map(|e| e.path()).filter(|p| p.is_file()).collect();
@@ -517,7 +517,7 @@ fn load(dir: &Path, state: &mut State) -> Result<(), OpenError> {
     Ok(())
 }
 
-fn load_one(subdirectory: Folder, path: &Path, state: &mut State, now: Instant, unix: Duration) {
+fn load_one(subdirectory: Subdirectory, path: &Path, state: &mut State, now: Instant, unix: Duration) {
     let shown = path.display();
     let bytes = match std::fs::metadata(path).and_then(|m| {
         if m.len() > MAX_FILE_BYTES {
@@ -543,13 +543,13 @@ fn load_one(subdirectory: Folder, path: &Path, state: &mut State, now: Instant, 
         tracing::warn!(file = %shown, %error, "a saved registration is no longer valid; skipping it");
     };
     let outcome = match subdirectory {
-        Folder::Services => file::decode_service(&bytes).map(|definition| {
+        Subdirectory::Services => file::decode_service(&bytes).map(|definition| {
             state.add_service(definition, Source::Api, false, now).map(|_| ()).unwrap_or_else(refused);
         }),
-        Folder::Checks => file::decode_check(&bytes).map(|definition| {
+        Subdirectory::Checks => file::decode_check(&bytes).map(|definition| {
             state.restore_check(definition, now).unwrap_or_else(refused);
         }),
-        Folder::States => file::decode_state(&bytes, unix).map(|saved| state.restore_state(&saved, now)),
+        Subdirectory::States => file::decode_state(&bytes, unix).map(|saved| state.restore_state(&saved, now)),
     };
 
     if let Err(error) = outcome {

@@ -54,7 +54,7 @@ use causeway_util::tasks::Tasks;
 pub use connector::RegisteredService;
 pub use dial::Gateways;
 use dial::Path;
-pub use flow_server::{Services, ServicesParts};
+pub use flow_server::{Services, TunnelServerParts};
 use futures::StreamExt;
 use memory_budget::Budgets;
 use parking_lot::Mutex;
@@ -295,16 +295,15 @@ struct Inner {
 
 /// Connections to services and nodes of other datacenters. Cheap to clone.
 #[derive(Clone)]
-// rename-later: Tunnel
-pub struct Reach(Arc<Inner>);
+pub struct Tunnel(Arc<Inner>);
 
-impl std::fmt::Debug for Reach {
+impl std::fmt::Debug for Tunnel {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Tunnel")
     }
 }
 
-impl Reach {
+impl Tunnel {
     /// Starts with the names from the last run. Call it inside the runtime for the flows. Everything ends with `stop`.
     pub fn start(parts: Parts, stop: CancellationToken) -> Self {
         let inner = Arc::new(Inner {

@@ -200,8 +200,8 @@ async fn catalog_and_health() {
     let mut health = HealthClient::new(bench.channel.clone());
     let nodes = catalog.list_nodes(ListNodesRequest::default()).await.unwrap();
     assert_eq!(
-        AnswerMeta::of(&nodes),
-        AnswerMeta { index: 1, known_leader: true, last_contact: Duration::from_millis(3), filtered: false }
+        ResponseMeta::of(&nodes),
+        ResponseMeta { index: 1, known_leader: true, last_contact: Duration::from_millis(3), filtered: false }
     );
     assert_eq!(nodes.into_inner().nodes.len(), 1);
 
@@ -216,7 +216,7 @@ async fn catalog_and_health() {
     assert_eq!(node, causeway_proto::catalog::NodeServicesReply::default());
     for (name, found) in [("", 1), ("A", 1), ("none", 0)] {
         let all = catalog.inventory(InventoryRequest { node: name.into(), counts: false }).await.unwrap();
-        let index = AnswerMeta::of(&all).index;
+        let index = ResponseMeta::of(&all).index;
         let nodes = all.into_inner().nodes;
         assert_eq!((nodes.len(), index), (found, 1), "{name:?}");
         assert!(nodes.iter().all(|node| (node.services.len(), node.checks.len()) == (1, 1)), "{nodes:?}");
@@ -273,7 +273,7 @@ async fn keys_and_values() {
     bench.set("a/b", "1").await;
     bench.set("a/c", "2").await;
     let got = kv.get(GetRequest { key: "a/b".into() }).await.unwrap();
-    assert_eq!((AnswerMeta::of(&got).index, got.into_inner().entry.unwrap().value), (1, b"1".to_vec()));
+    assert_eq!((ResponseMeta::of(&got).index, got.into_inner().entry.unwrap().value), (1, b"1".to_vec()));
     assert_eq!(kv.get(GetRequest { key: "none".into() }).await.unwrap().into_inner().entry, None);
     assert_eq!(kv.list(ListRequest { prefix: "a/".into() }).await.unwrap().into_inner().entries.len(), 2);
 
@@ -311,7 +311,7 @@ async fn a_blocking_read_waits_for_its_topic_and_no_longer_than_it_may() {
         let mut kv = KvClient::new(bench.channel.clone());
         let meta = Meta { min_index: index, wait: Some(Duration::from_millis(wait)), ..Meta::default() };
         let request = meta.request(GetRequest { key: "k".into() });
-        async move { AnswerMeta::of(&kv.get(request).await.unwrap()).index }
+        async move { ResponseMeta::of(&kv.get(request).await.unwrap()).index }
     };
     async fn within<T>(future: impl Future<Output = T>) -> Result<T, tokio::time::error::Elapsed> {
         tokio::time::timeout(crate::TEST_TIMEOUT, future).await
@@ -423,7 +423,7 @@ async fn transactions() {
     let reply = client.apply(TxnRequest { ops: vec![op("get", "none", 0)] }).await.unwrap().into_inner();
     assert_eq!(reply.errors[0].what, "key \"none\" doesn't exist");
     let read = client.read(TxnRequest { ops: vec![op("get", "k", 0)] }).await.unwrap();
-    assert!(AnswerMeta::of(&read).known_leader);
+    assert!(ResponseMeta::of(&read).known_leader);
     assert_eq!(read.into_inner().results.len(), 1);
     bench.log.delayed.lock().insert("l".into());
 
@@ -679,7 +679,7 @@ async fn a_write_with_a_name_is_done_once() {
 async fn who_was_told_other_imports_does_not_wait_for_a_change() {
     let mut configs = ConfigClient::new(bench().channel);
     let first = configs.list(config::ListRequest::default()).await.unwrap();
-    let index = AnswerMeta::of(&first).index;
+    let index = ResponseMeta::of(&first).index;
     let meta = Meta { min_index: index, wait: Some(Duration::from_secs(600)), ..Meta::default() };
     let known = config::KnownImports { imports: Some(config::Imports::default()) };
     let request = config::ListRequest { known: Some(known), ..config::ListRequest::default() };
@@ -718,7 +718,7 @@ async fn a_summary_changes_with_what_it_counts() {
         let meta = Meta { min_index: index, wait: Some(Duration::from_secs(5)), ..Meta::default() };
         async move {
             let reply = client.summary(meta.request(SummaryRequest {})).await.unwrap();
-            assert_eq!(AnswerMeta::of(&reply).index, reply.get_ref().index);
+            assert_eq!(ResponseMeta::of(&reply).index, reply.get_ref().index);
             reply.into_inner()
         }
     };

@@ -7,7 +7,7 @@ use causeway_proto::channel::Channel;
 use causeway_proto::health::{ServiceHealthReply, ServiceHealthRequest};
 use causeway_proto::in_process::{Attempt, InProcess};
 use causeway_proto::kv::kv_client::KvClient;
-use causeway_proto::meta::{AnswerMeta, Meta};
+use causeway_proto::meta::{ResponseMeta, Meta};
 use causeway_proto::method::{self, Method};
 use causeway_proto::{catalog, kv};
 use tonic::Status;
@@ -69,7 +69,7 @@ impl InProcessCalls {
 }
 
 impl InProcess for InProcessCalls {
-    fn kv_get<'a>(&'a self, meta: &'a Meta, key: &'a str) -> Attempt<'a, (Option<Arc<kv::Entry>>, AnswerMeta)> {
+    fn kv_get<'a>(&'a self, meta: &'a Meta, key: &'a str) -> Attempt<'a, (Option<Arc<kv::Entry>>, ResponseMeta)> {
         Box::pin(async move {
             // Refusals are left to the channel.
             if !self.router.may_read_key(meta, key) || !self.router.admits(self.kv_get?, meta).await {
@@ -79,7 +79,7 @@ impl InProcess for InProcessCalls {
             let Contact { known_leader, last_contact, .. } = rpc::Log::contact(&*self.node);
             let (entry, index) = self.node.store.state().kv_get(key);
             tracing::debug!(method = KV_GET, index, "read served in process");
-            Some((entry, AnswerMeta { index, known_leader, last_contact, filtered: false }))
+            Some((entry, ResponseMeta { index, known_leader, last_contact, filtered: false }))
         })
     }
 
@@ -87,7 +87,7 @@ impl InProcess for InProcessCalls {
         &'a self,
         meta: &'a Meta,
         request: &'a ServiceHealthRequest,
-    ) -> Attempt<'a, (ServiceHealthReply, AnswerMeta)> {
+    ) -> Attempt<'a, (ServiceHealthReply, ResponseMeta)> {
         Box::pin(async move {
             let name = &request.service;
             // Refusals are left to the channel, and large responses to the threads for large reads.
@@ -103,7 +103,7 @@ impl InProcess for InProcessCalls {
             let (mut reply, index) = rpc::health::instances(&self.node.store.state(), request);
             let filtered = self.router.filter_instances(meta, &mut reply.instances)?;
             tracing::debug!(method = SERVICE_HEALTH, index, "read served in process");
-            Some((reply, AnswerMeta { index, known_leader, last_contact, filtered }))
+            Some((reply, ResponseMeta { index, known_leader, last_contact, filtered }))
         })
     }
 

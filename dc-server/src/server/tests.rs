@@ -17,7 +17,7 @@ use causeway_proto::health::ServiceHealthRequest;
 use causeway_proto::kv::kv_client::KvClient;
 use causeway_proto::kv::{ApplyRequest, GetRequest, Verb};
 use causeway_proto::member::{Member, MemberStatus, Members, tag};
-use causeway_proto::meta::{AnswerMeta, Consistency, Meta};
+use causeway_proto::meta::{ResponseMeta, Consistency, Meta};
 use causeway_proto::operator::operator_client::OperatorClient;
 use causeway_proto::operator::{RaiseFeatureLevelRequest, RemovePeerRequest};
 use causeway_proto::peer::Role;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use tonic::Status;
 
-use super::meta::{AnswerMeta, Meta};
+use super::meta::{ResponseMeta, Meta};
 use crate::catalog::{RegisterRequest, WriteReply};
 use crate::health::{ServiceHealthReply, ServiceHealthRequest};
 use crate::kv::{ApplyReply, ApplyRequest, Entry};
@@ -18,14 +18,14 @@ pub type Attempt<'a, T> = Pin<Box<dyn Future<Output = Option<T>> + Send + 'a>>;
 /// must go through the channel: those that block, are for another datacenter, need another server, or are not permitted.
 pub trait InProcess: Send + Sync + 'static {
     /// Reads a key; without an entry if it does not exist.
-    fn kv_get<'a>(&'a self, meta: &'a Meta, key: &'a str) -> Attempt<'a, (Option<Arc<Entry>>, AnswerMeta)>;
+    fn kv_get<'a>(&'a self, meta: &'a Meta, key: &'a str) -> Attempt<'a, (Option<Arc<Entry>>, ResponseMeta)>;
 
     /// Reads the instances of a service with their nodes and checks.
     fn service_health<'a>(
         &'a self,
         meta: &'a Meta,
         request: &'a ServiceHealthRequest,
-    ) -> Attempt<'a, (ServiceHealthReply, AnswerMeta)>;
+    ) -> Attempt<'a, (ServiceHealthReply, ResponseMeta)>;
 
     /// Writes a key, or deletes a tree.
     fn kv_apply<'a>(&'a self, meta: &'a Meta, request: &'a ApplyRequest) -> Attempt<'a, Result<ApplyReply, Status>>;

@@ -238,7 +238,7 @@ impl Meta {
 
 /// Metadata of the response to a read.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct AnswerMeta {
+pub struct ResponseMeta {
     /// Index of the data (`X-Consul-Index`).
     pub index: u64,
     /// Whether the answering server knew a leader.
@@ -249,7 +249,7 @@ pub struct AnswerMeta {
     pub filtered: bool,
 }
 
-impl AnswerMeta {
+impl ResponseMeta {
     /// Writes the headers.
     pub fn write(&self, headers: &mut HeaderMap) {
         headers.insert(INDEX, HeaderValue::from(self.index));

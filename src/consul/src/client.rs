@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use causeway_proto::meta::{AnswerMeta, Consistency, Meta, neighbour};
+use causeway_proto::meta::{ResponseMeta, Consistency, Meta, neighbour};
 use causeway_proto::rejection::Reason;
 use causeway_util::percent::encode as escape;
 use causeway_util::quota::{QuotaGuard, RequestBytes};
@@ -54,7 +54,7 @@ pub(super) type Reserved = Arc<Option<QuotaGuard<String>>>;
 /// A response.
 pub(super) struct ConsulResponse<T> {
     pub(super) content: T,
-    pub(super) meta: AnswerMeta,
+    pub(super) meta: ResponseMeta,
     pub(super) reserved: Reserved,
 }
 
@@ -142,7 +142,7 @@ impl Consul {
         let number = |name: &str| head.headers.get(name).and_then(|v| v.to_str().ok()?.parse().ok()).unwrap_or(0);
         match head.status {
             StatusCode::OK => {
-                let meta = AnswerMeta {
+                let meta = ResponseMeta {
                     index: number("x-consul-index"),
                     known_leader: head.headers.get("x-consul-knownleader").is_none_or(|known| known == "true"),
                     last_contact: Duration::from_millis(number("x-consul-lastcontact")),
@@ -211,7 +211,7 @@ impl Consul {
         meta: &Meta,
     ) -> Result<ConsulResponse<T>, Status> {
         let Some(answer) = self.bytes(path, query, meta).await? else {
-            let meta = AnswerMeta { known_leader: true, ..AnswerMeta::default() };
+            let meta = ResponseMeta { known_leader: true, ..ResponseMeta::default() };
             return Ok(ConsulResponse { content: T::default(), meta, reserved: Reserved::default() });
         };
         answer.decode(|body| self.parse(&body))

@@ -17,7 +17,7 @@ use causeway_proto::health::{
 };
 use causeway_proto::journal::{ChangesReply, ChangesRequest};
 use causeway_proto::kv::kv_server::Kv;
-use causeway_proto::meta::{AnswerMeta, Meta};
+use causeway_proto::meta::{ResponseMeta, Meta};
 use causeway_proto::query::queries_server::Queries;
 use causeway_proto::rejection::Reason;
 use causeway_proto::status::status_server::Status as StatusMethods;
@@ -351,6 +351,6 @@ impl Views for Service {
     async fn subscribe(&self, request: Request<SubscribeRequest>) -> Result<Response<Self::SubscribeStream>, Status> {
         let from = meta(&request).from;
         let stream = view::follow(Arc::clone(&self.0), request.into_inner(), from)?;
-        Ok(AnswerMeta { known_leader: true, ..AnswerMeta::default() }.response(stream))
+        Ok(ResponseMeta { known_leader: true, ..ResponseMeta::default() }.response(stream))
     }
 }

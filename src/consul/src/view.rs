@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use causeway_api::documents::catalog as documents;
 use causeway_proto::catalog::ServiceHealth;
-use causeway_proto::meta::{AnswerMeta, Consistency, Meta};
+use causeway_proto::meta::{ResponseMeta, Consistency, Meta};
 use causeway_proto::rejection::Reason;
 use causeway_proto::view::view_event::Change;
 use causeway_proto::view::{
@@ -136,7 +136,7 @@ fn blocking_query(consul: Arc<Consul>, path: String, index: u64, from: Option<St
         let answer = consul.bytes(&path, Query::default(), &meta).await?;
         let nothing = || ConsulResponse {
             content: Bytes::from_static(b"null"),
-            meta: AnswerMeta::default(),
+            meta: ResponseMeta::default(),
             reserved: Reserved::default(),
         };
         Ok(answer.unwrap_or_else(nothing))

@@ -11,7 +11,7 @@ use causeway_agent::registry::{Policy, Registry, Secret, Source};
 use causeway_agent::servers::Servers;
 use causeway_agent::sync::{self, AntiEntropy, NodeInfo, PauseGuard, VERSION_META};
 use causeway_agent::tunnel::callers::CallerRules;
-use causeway_agent::tunnel::{AdmissionParts, Parts as TunnelParts, Reach, Services, ServicesParts, admitting};
+use causeway_agent::tunnel::{AdmissionParts, Parts as TunnelParts, Tunnel, Services, TunnelServerParts, admitting};
 use causeway_agent::views::{self, Views};
 use causeway_config::options::{ConfigError, table as t};
 use causeway_config::plan::Plan;
@@ -48,7 +48,7 @@ pub(super) struct Agent {
     pub(super) views: Views,
     pub(super) failover: Failover,
     /// Connections from this datacenter to services of others.
-    pub(super) tunnel: Reach,
+    pub(super) tunnel: Tunnel,
     /// Connections from other datacenters to services of this one.
     pub(super) services: Services,
     /// Admits connections of this datacenter to the gateway of this process; `None`: there is no gateway.
@@ -152,7 +152,7 @@ pub(super) async fn start(
     sync.set_views(views.clone());
     let failover = Failover::start(acl.with_token(channel.clone(), Tokens::dns), views.clone(), stop.clone());
 
-    let parts = ServicesParts {
+    let parts = TunnelServerParts {
         node: plan.node_name.clone(),
         views: views.clone(),
         servers: local_channel.clone(),
@@ -191,7 +191,7 @@ pub(super) async fn start(
         names_file: plan.data_dir.as_ref().map(|dir| dir.join("remote-names")),
         local_ports: Arc::new(tunnel::local_ports(&registry, plan.advertise)),
     };
-    let tunnel = Reach::start(parts, stop.clone());
+    let tunnel = Tunnel::start(parts, stop.clone());
 
     let dns = match plan.dns.is_empty() && plan.encrypted_dns.is_none() {
         true => None,

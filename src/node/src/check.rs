@@ -53,7 +53,7 @@ fn definitions(plan: &Plan) -> Result<Option<String>, ConfigError> {
     let defined = &plan.definitions;
     let policy = Policy { enable_local_script_checks: true, ..Policy::default() };
     registry::check_definitions(&plan.node_name, policy, &defined.services, &defined.checks)
-        .map_err(|e| ConfigError::new("configuration", e))?;
+        .map_err(|e| ConfigError::new("configuration", e.to_string()))?;
     let off = defined.scripts && !s.on(&t::ENABLE_SCRIPT_CHECKS) && !s.on(&t::ENABLE_LOCAL_SCRIPT_CHECKS);
     let text = "a check runs a command, and no agent starts with it unless \"enable_local_script_checks\" is true";
     Ok(off.then(|| text.to_owned()))

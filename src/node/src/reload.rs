@@ -74,7 +74,7 @@ impl Reloader {
         let own = plan.tls.as_ref().map(|files| certificates::files(&plan, files));
         let checks_tls = checks::tls(&plan, own).map_err(|e| e.to_string())?;
         let authority = plan.gateway.as_ref().map(gateway::authority).transpose().map_err(text)?.flatten();
-        agent.registry.dry_run(&plan.definitions.services, &plan.definitions.checks)?;
+        agent.registry.dry_run(&plan.definitions.services, &plan.definitions.checks).map_err(|e| e.to_string())?;
         if let Some(running) = &agent.dns {
             running.check(&dns).map_err(|e| e.to_string())?;
         }

@@ -10,7 +10,7 @@ use causeway_certs::material::Material;
 use causeway_gateway::calls::frame;
 use causeway_gateway::calls::frame::{Decoder, Item};
 use causeway_proto::federation::v1::{Gateway, GatewayRecord, GossipFrame};
-use causeway_proto::meta::AnswerMeta;
+use causeway_proto::meta::ResponseMeta;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use prost::Message;
 use quinn::crypto::rustls::QuicClientConfig;
@@ -381,7 +381,7 @@ pub fn answer(message: &impl Message) -> Vec<u8> {
 pub fn answer_as_of(index: u64, message: &impl Message) -> Vec<u8> {
     let header = |name, value| HeaderMap::from_iter([(HeaderName::from_static(name), HeaderValue::from_static(value))]);
     let mut headers = header("content-type", "application/grpc");
-    AnswerMeta { index, ..AnswerMeta::default() }.write(&mut headers);
+    ResponseMeta { index, ..ResponseMeta::default() }.write(&mut headers);
     let head = frame::answer_head(http::StatusCode::OK, &headers).unwrap();
     let body = frame::data(framed(message)).concat();
     let trailers = frame::trailers(&header("grpc-status", "0")).unwrap();

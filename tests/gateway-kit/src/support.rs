@@ -150,7 +150,7 @@ pub struct Plan {
     pub config: Config,
     pub material: Arc<Material>,
     /// Servers of the datacenter, for several gateways in front of the same ones.
-    pub toy: Option<Arc<Toy>>,
+    pub toy: Option<Arc<StubServer>>,
     /// Wraps the channel to these servers, for the given datacenter.
     pub wrap: Option<fn(Channel, &str) -> Channel>,
     /// State that the gateways of the datacenter share, its identity included; `None`: no shared state.
@@ -196,7 +196,7 @@ impl Plan {
 
     pub async fn start(&self) -> Site {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-        let own = || Arc::new(Toy { datacenter: self.config.datacenter.clone(), ..Toy::default() });
+        let own = || Arc::new(StubServer { datacenter: self.config.datacenter.clone(), ..StubServer::default() });
         let toy = self.toy.clone().unwrap_or_else(own);
         let (members, watch) = watch::channel(Members::default());
         let servers = match self.wrap {
@@ -234,7 +234,7 @@ impl Plan {
 pub struct Site {
     pub gateway: Option<Gateway>,
     runtime: Option<Runtime>,
-    pub toy: Arc<Toy>,
+    pub toy: Arc<StubServer>,
     pub members: watch::Sender<Members>,
     /// Settings to start it again with, at the same address.
     pub plan: Plan,
@@ -322,8 +322,7 @@ impl Drop for Site {
 
 /// Stub server, which records what it receives.
 #[derive(Default)]
-// rename-later: StubServer
-pub struct Toy {
+pub struct StubServer {
     pub datacenter: String,
     pub begun: AtomicUsize,
     /// Calls that were cancelled before the answer was complete.
@@ -355,7 +354,7 @@ pub fn unary(message: &impl prost::Message) -> Response {
     response
 }
 
-struct Guard(Arc<Toy>, bool);
+struct Guard(Arc<StubServer>, bool);
 impl Drop for Guard {
     fn drop(&mut self) {
         if !self.1 {
@@ -364,7 +363,7 @@ impl Drop for Guard {
     }
 }
 
-pub fn channel(toy: &Arc<Toy>) -> Channel {
+pub fn channel(toy: &Arc<StubServer>) -> Channel {
     let toy = Arc::clone(toy);
     Channel::from_fn(move |request: Request| {
         let toy = Arc::clone(&toy);
@@ -372,7 +371,7 @@ pub fn channel(toy: &Arc<Toy>) -> Channel {
     })
 }
 
-async fn toy_answer(toy: Arc<Toy>, request: Request) -> Response {
+async fn toy_answer(toy: Arc<StubServer>, request: Request) -> Response {
     if request.uri().path() == SUMMARY {
         // The gateway itself watches the catalog summary; tests do not count these calls.
         let asked = meta::Meta::read(request.headers());
@@ -506,7 +505,7 @@ pub async fn all_linked(hub: &Site, count: usize) {
     drop(tokio::time::timeout(SOON, datacenters.wait_for(linked)).await.expect("not all are linked").unwrap());
 }
 
-pub fn gateway_of(toy: &Toy, datacenter: &str) -> bool {
+pub fn gateway_of(toy: &StubServer, datacenter: &str) -> bool {
     toy.last_peer.lock().unwrap().as_ref().is_some_and(|p| p.verified && p.is(Role::Gateway, datacenter))
 }
 

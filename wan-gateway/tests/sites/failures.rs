@@ -44,7 +44,7 @@ async fn a_call_outlasts_many_broken_links() {
     let start_gateway = async |number: usize| {
         let name = format!("gateway-{number}");
         let mut plan = federation.site("dc2").outbound_only().dials(&[hub.addr()]).with(|c| c.node_name = name.clone());
-        plan.toy = Some(Arc::new(Toy { datacenter: "dc2".into(), mute: (number < LAST).into(), ..Toy::default() }));
+        plan.toy = Some(Arc::new(StubServer { datacenter: "dc2".into(), mute: (number < LAST).into(), ..StubServer::default() }));
         let gateway = plan.start().await;
         until("a link", || hub.is_up(&name, "quic")).await;
         gateway

@@ -25,7 +25,7 @@ struct Full {
 }
 
 async fn full(plan: Plan, extras: Extras) -> Full {
-    let toy = Arc::new(Toy { datacenter: plan.config.datacenter.clone(), ..Toy::default() });
+    let toy = Arc::new(StubServer { datacenter: plan.config.datacenter.clone(), ..StubServer::default() });
     let (members, watch) = watch::channel(Members::default());
     let world = Dependencies { material: plan.material, servers: channel(&toy), members: watch };
     let gateway = Gateway::start_with(plan.config, world, extras, CancellationToken::new()).await.unwrap();

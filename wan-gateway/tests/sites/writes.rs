@@ -58,7 +58,7 @@ impl Writers {
     }
 
     /// Asserts that each acknowledged word is stored, none is stored twice, and no write failed.
-    async fn judge(mut self, what: &str, toy: &Toy) {
+    async fn judge(mut self, what: &str, toy: &StubServer) {
         self.stop.cancel();
         let mut done = Vec::new();
         let mut failed = Vec::new();
@@ -129,7 +129,7 @@ async fn links_cut_at_random_moments() {
 async fn one_of_two_gateways_killed() {
     let federation = Federation::new(&["dc1", "dc2"]);
     // Servers behind both gateways.
-    let toy = Arc::new(Toy { datacenter: "dc2".into(), ..Toy::default() });
+    let toy = Arc::new(StubServer { datacenter: "dc2".into(), ..StubServer::default() });
 
     // So that many writes are applied but not yet answered when the gateway is killed.
     toy.slow_ms.store(200, Ordering::SeqCst);

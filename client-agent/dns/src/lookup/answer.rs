@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use causeway_agent::sync::VERSION_META;
 use causeway_agent::tunnel::host::Kind;
-use causeway_agent::tunnel::{Addressing, Reach, UnknownTarget};
+use causeway_agent::tunnel::{Addressing, Tunnel, UnknownTarget};
 use causeway_agent::views::{NodeView, ServiceView, ViewError};
 use causeway_api::service_ports;
 use causeway_api::wan_address::{node_address, service_address};
@@ -42,7 +42,7 @@ pub struct Setup {
     /// Connections to encrypted upstream resolvers.
     pub connections: Arc<Connections>,
     /// The tunnel to services of other datacenters; `None`: off.
-    pub tunnel: Option<Reach>,
+    pub tunnel: Option<Tunnel>,
     ns: Name,
     hostmaster: Name,
 }

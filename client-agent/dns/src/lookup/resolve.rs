@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::time::Instant;
 
 use causeway_agent::failover::{Failover, FailoverQuery, Guard, Selection};
-use causeway_agent::tunnel::Reach;
+use causeway_agent::tunnel::Tunnel;
 use causeway_agent::tunnel::host::{Host, Kind};
 use causeway_agent::views::{LiveValue, Lookup, NodeView, ServiceView, ViewError, ViewVersion, Views};
 use causeway_proto::name::ANY;
@@ -166,7 +166,7 @@ fn tunnel_to<'a, T>(
     dc: &str,
     found: &LookupResult<T>,
     exists: impl Fn(&T) -> bool,
-) -> Option<&'a Reach> {
+) -> Option<&'a Tunnel> {
     let any = found.as_ref().is_ok_and(|live| exists(&live.value));
     setup.tunnel.as_ref().filter(|_| context.local && any && dc != setup.config.datacenter)
 }
@@ -180,7 +180,7 @@ fn node_exists(view: &NodeView) -> bool {
 }
 
 /// Version of the addressing that a reply depends on.
-fn addressing_version(tunnel: Option<&Reach>) -> Option<(std::sync::Arc<ViewVersion>, u64)> {
+fn addressing_version(tunnel: Option<&Tunnel>) -> Option<(std::sync::Arc<ViewVersion>, u64)> {
     tunnel.map(|tunnel| (tunnel.view_version().clone(), tunnel.view_version().version()))
 }
 

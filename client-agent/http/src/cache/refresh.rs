@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use causeway_agent::views::view::backoff;
-use causeway_proto::meta::AnswerMeta;
+use causeway_proto::meta::ResponseMeta;
 use futures::future::BoxFuture;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::task::{AbortHandle, JoinSet};
@@ -23,10 +23,10 @@ const MAX_RESPONSES: usize = 64;
 const REFRESH_DELAY: Duration = Duration::from_millis(25);
 
 /// Reads the response: at once if the index is 0, else as soon as the data has a newer index.
-pub(crate) type Fetch<T> = Arc<dyn Fn(u64) -> BoxFuture<'static, Result<(T, AnswerMeta), Failure>> + Send + Sync>;
+pub(crate) type Fetch<T> = Arc<dyn Fn(u64) -> BoxFuture<'static, Result<(T, ResponseMeta), Failure>> + Send + Sync>;
 
 struct CachedResponse<T> {
-    value: Arc<(T, AnswerMeta)>,
+    value: Arc<(T, ResponseMeta)>,
     /// Since when refreshing it has failed.
     failing_since: Option<Instant>,
     /// When a client last requested it.
@@ -42,7 +42,7 @@ impl<T> Entries<T> {
     }
 
     /// The cached response and how long refreshing it has failed; `None`: nothing is cached, or it is too old.
-    fn get(&self, key: &str, now: Instant, max_age: Option<Duration>) -> Option<(Arc<(T, AnswerMeta)>, Duration)> {
+    fn get(&self, key: &str, now: Instant, max_age: Option<Duration>) -> Option<(Arc<(T, ResponseMeta)>, Duration)> {
         let mut entries = self.lock();
         let entry = entries.get_mut(key)?;
         entry.last_requested = now;
@@ -63,7 +63,7 @@ impl<T> Entries<T> {
         None
     }
 
-    fn renewed(&self, key: &str, answer: Result<Arc<(T, AnswerMeta)>, Instant>) {
+    fn renewed(&self, key: &str, answer: Result<Arc<(T, ResponseMeta)>, Instant>) {
         let mut entries = self.lock();
         let Some(entry) = entries.get_mut(key) else { return };
         match answer {
@@ -94,7 +94,7 @@ impl<T: Send + Sync + 'static> Refreshed<T> {
         key: String,
         max_age: Option<Duration>,
         fetch: Fetch<T>,
-    ) -> Result<(Arc<(T, AnswerMeta)>, Option<Duration>), Failure> {
+    ) -> Result<(Arc<(T, ResponseMeta)>, Option<Duration>), Failure> {
         if let Some((value, age)) = self.entries.get(&key, Instant::now(), max_age) {
             return Ok((value, Some(age)));
         }
@@ -103,7 +103,7 @@ impl<T: Send + Sync + 'static> Refreshed<T> {
         Ok((value, None))
     }
 
-    fn keep(&self, key: String, value: Arc<(T, AnswerMeta)>, fetch: Fetch<T>) {
+    fn keep(&self, key: String, value: Arc<(T, ResponseMeta)>, fetch: Fetch<T>) {
         let now = Instant::now();
         let mut entries = self.entries.lock();
         if let Some(entry) = entries.get_mut(&key) {
@@ -151,8 +151,8 @@ mod tests {
 
     use super::*;
 
-    fn answer(index: u64) -> (u64, AnswerMeta) {
-        (index, AnswerMeta { index, known_leader: true, ..AnswerMeta::default() })
+    fn answer(index: u64) -> (u64, ResponseMeta) {
+        (index, ResponseMeta { index, known_leader: true, ..ResponseMeta::default() })
     }
 
     async fn until<F: Future<Output = bool>>(what: &str, mut good: impl FnMut() -> F) {

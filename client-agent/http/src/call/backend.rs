@@ -11,7 +11,7 @@ use causeway_agent::events::Events;
 use causeway_agent::failover::Failover;
 use causeway_agent::metrics::Metrics;
 use causeway_agent::registry::Local;
-use causeway_agent::tunnel::Reach;
+use causeway_agent::tunnel::Tunnel;
 use causeway_api::definition::{CheckDefinition, Secret, ServiceDefinition, Status};
 use causeway_api::render::Setting;
 use causeway_proto::access::Tokens;
@@ -332,7 +332,7 @@ pub struct Context {
     pub failover: Option<Failover>,
     /// Connections to services of other datacenters.
     // rename-later: tunnel
-    pub reach: Option<Reach>,
+    pub reach: Option<Tunnel>,
     /// The gateway in this process; `None`: there is none.
     pub federation: Option<Arc<dyn FederationBackend>>,
     /// Identity and configuration of the agent.

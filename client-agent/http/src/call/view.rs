@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use causeway_proto::catalog::ServiceHealth;
-use causeway_proto::meta::{AnswerMeta, Consistency};
+use causeway_proto::meta::{ResponseMeta, Consistency};
 use causeway_proto::rejection::Reason;
 use http::{HeaderName, header};
 
@@ -71,7 +71,7 @@ pub(crate) async fn service(
 
 /// Marks a stored response of this age, served while its datacenter is unreachable.
 pub(crate) fn aged(reply: Reply, age: Duration) -> Reply {
-    let answer = AnswerMeta { known_leader: false, last_contact: age, ..AnswerMeta::default() };
+    let answer = ResponseMeta { known_leader: false, last_contact: age, ..ResponseMeta::default() };
     let reply = reply.made_stale().contact(&answer).header(AGE, &age.as_millis().to_string());
     reply.header(REASON, Reason::Unreachable.as_str())
 }
@@ -80,7 +80,7 @@ pub(crate) fn aged(reply: Reply, age: Duration) -> Reply {
 pub(crate) fn headed(reply: Reply, found: &CachedService, options: &Options) -> Reply {
     let age = found.age.unwrap_or_default();
     let answer =
-        AnswerMeta { index: found.index, known_leader: found.age.is_none(), last_contact: age, filtered: false };
+        ResponseMeta { index: found.index, known_leader: found.age.is_none(), last_contact: age, filtered: false };
     let mut reply = super::headed(reply, &answer, options).header(AGE, &age.as_millis().to_string());
     reply = reply.header(crate::message::reply::BACKEND, "streaming");
     // Consul sends cache headers only to `?cached`.

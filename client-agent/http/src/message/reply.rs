@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use causeway_proto::meta::{AnswerMeta, Consistency};
+use causeway_proto::meta::{ResponseMeta, Consistency};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
@@ -110,14 +110,14 @@ impl Reply {
     }
 
     /// Adds Consul's headers of a read. The index is never 0, since a client that blocks on 0 would loop without pause.
-    pub(crate) fn meta(mut self, meta: &AnswerMeta) -> Self {
+    pub(crate) fn meta(mut self, meta: &ResponseMeta) -> Self {
         self.headers.insert(INDEX, HeaderValue::from(meta.index.max(1)));
         self.headers.insert(BACKEND, HeaderValue::from_static("blocking-query"));
         self.contact(meta)
     }
 
     /// Adds the headers about the leader, without those about the index.
-    pub(crate) fn contact(mut self, meta: &AnswerMeta) -> Self {
+    pub(crate) fn contact(mut self, meta: &ResponseMeta) -> Self {
         let millis = u64::try_from(meta.last_contact.as_millis()).unwrap_or(u64::MAX);
         self.headers.insert(KNOWN_LEADER, HeaderValue::from_static(if meta.known_leader { "true" } else { "false" }));
         self.headers.insert(LAST_CONTACT, HeaderValue::from(millis));
@@ -209,7 +209,7 @@ impl From<Failure> for Reply {
     fn from(failure: Failure) -> Self {
         let mut reply = Self::text(failure.text).status(failure.code);
         if failure.read {
-            reply = reply.meta(&AnswerMeta::default());
+            reply = reply.meta(&ResponseMeta::default());
         }
         if let Some(reason) = failure.reason {
             reply.headers.insert(REASON, HeaderValue::from_static(reason));

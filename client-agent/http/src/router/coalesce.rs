@@ -100,7 +100,7 @@ mod tests {
     use std::time::Instant;
 
     use bytes::Bytes;
-    use causeway_agent::tunnel::{LocalPorts, Parts, Reach};
+    use causeway_agent::tunnel::{LocalPorts, Parts, Tunnel};
     use causeway_agent::views::{Limits, Views};
     use http::{HeaderMap, Method};
     use tokio_util::sync::CancellationToken;
@@ -146,7 +146,7 @@ mod tests {
             names_file: None,
             local_ports: Arc::new(LocalPorts::new),
         };
-        context.reach = Some(Reach::start(parts, stop.clone()));
+        context.reach = Some(Tunnel::start(parts, stop.clone()));
         let local = keys(&context, here);
         let remote = keys(&context, elsewhere);
         assert!(local.iter().zip(&remote).all(|(local, remote)| local != remote), "{local:?} {remote:?}");

@@ -8,7 +8,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use causeway_agent::acl::{AclError, Acls};
 use causeway_proto::access::{Access, Kind, Permission};
-use causeway_proto::meta::AnswerMeta;
+use causeway_proto::meta::ResponseMeta;
 use causeway_proto::rejection::Reason;
 use causeway_proto::trace::Trace;
 use causeway_util::quota::Quotas;
@@ -277,6 +277,6 @@ async fn unknown_peer(call: &Call<'_>, path: &str) -> Result<Reply, Failure> {
         "/v1/catalog/node/" | "/v1/catalog/node-services/" => call.json(&()),
         _ => call.json(&[(); 0]),
     }?;
-    let answer = AnswerMeta { known_leader: true, ..AnswerMeta::default() };
+    let answer = ResponseMeta { known_leader: true, ..ResponseMeta::default() };
     Ok(headed(reply, &answer, &options).reason(NO_PATH))
 }

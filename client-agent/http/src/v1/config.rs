@@ -7,7 +7,7 @@ use causeway_api::decode::DecodeError;
 use causeway_api::render::Seq;
 use causeway_proto::config::config_client::ConfigClient;
 use causeway_proto::config::{ApplyRequest, EntriesReply, Entry, ListRequest, Verb};
-use causeway_proto::meta::AnswerMeta;
+use causeway_proto::meta::ResponseMeta;
 use http::{HeaderName, Method, StatusCode};
 
 use super::no_effect;
@@ -38,7 +38,7 @@ pub(crate) async fn write(call: &Call<'_>) -> Result<Reply, Failure> {
 }
 
 /// Adds Consul's headers of a read, and the age of a replica.
-fn headed(reply: Reply, answer: &AnswerMeta, found: &EntriesReply) -> Reply {
+fn headed(reply: Reply, answer: &ResponseMeta, found: &EntriesReply) -> Reply {
     let reply = reply.meta(answer);
     match &found.source {
         None => reply,

@@ -176,7 +176,7 @@ pub(crate) async fn remove_gateway(call: &Call<'_>) -> Result<Reply, Failure> {
 
 pub(crate) async fn doctor(call: &Call<'_>) -> Result<Reply, Failure> {
     let selected = Some(call.rest.clone()).filter(|name| !name.is_empty());
-    let listed = call.ctx.reach.as_ref().map(causeway_agent::tunnel::Reach::list).unwrap_or_default();
+    let listed = call.ctx.reach.as_ref().map(causeway_agent::tunnel::Tunnel::list).unwrap_or_default();
     let own = &call.ctx.info.datacenter;
     let connections = connections::findings(own, &listed, selected.as_deref());
 

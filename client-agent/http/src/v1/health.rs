@@ -15,7 +15,7 @@ use causeway_proto::health::{
     ChecksInStateRequest, ChecksReply, NodeChecksRequest, ServiceChecksRequest, ServiceHealthReply,
     ServiceHealthRequest,
 };
-use causeway_proto::meta::{AnswerMeta, Consistency};
+use causeway_proto::meta::{ResponseMeta, Consistency};
 use causeway_proto::name::ANY;
 use causeway_proto::rejection::Reason;
 use http::HeaderName;
@@ -37,7 +37,7 @@ const MAX_FAILOVERS: usize = 8;
 /// The datacenter that answered, for services that can fail over.
 const DATACENTER: HeaderName = HeaderName::from_static("x-causeway-datacenter");
 
-fn list(call: &Call<'_>, reply: &ChecksReply, answer: &AnswerMeta, options: &Options) -> Result<Reply, Failure> {
+fn list(call: &Call<'_>, reply: &ChecksReply, answer: &ResponseMeta, options: &Options) -> Result<Reply, Failure> {
     let list = call.list(reply.checks.iter().map(CheckJson::new), options.filter.as_ref(), &filter_fields::CHECK)?;
     Ok(headed(list, answer, options))
 }
@@ -150,7 +150,7 @@ async fn from_memory(
     call: &Call<'_>,
     options: &Options,
     request: &ServiceHealthRequest,
-) -> Option<(ServiceHealthReply, AnswerMeta)> {
+) -> Option<(ServiceHealthReply, ResponseMeta)> {
     let (reply, answer) = call.ctx.memory.as_ref()?.service_health(&options.meta, request).await?;
     options.max_stale.is_none_or(|max| answer.last_contact <= max).then_some((reply, answer))
 }
@@ -159,7 +159,7 @@ async fn from_server(
     call: &Call<'_>,
     options: &mut Options,
     request: ServiceHealthRequest,
-) -> Result<(ServiceHealthReply, AnswerMeta), Failure> {
+) -> Result<(ServiceHealthReply, ResponseMeta), Failure> {
     read!(call, options, HealthClient<_>, service_health, request)
 }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use causeway_api::render::{EntryJson, Seq};
 use causeway_proto::kv::kv_client::KvClient;
 use causeway_proto::kv::{ApplyRequest, Entry, GetRequest, KeysRequest, ListRequest, Verb};
-use causeway_proto::meta::{AnswerMeta, Meta};
+use causeway_proto::meta::{ResponseMeta, Meta};
 use causeway_proto::name::{ReservedKey, is_reserved_key};
 use causeway_proto::rejection::Reason;
 use http::{HeaderName, Method, StatusCode, header};
@@ -36,7 +36,7 @@ pub(crate) async fn entry(call: &Call<'_>) -> Result<Reply, Failure> {
 }
 
 /// 404 with the index, so that clients can block until the key exists.
-fn absent(answer: &AnswerMeta) -> Reply {
+fn absent(answer: &ResponseMeta) -> Reply {
     Reply::empty().status(StatusCode::NOT_FOUND).meta(answer)
 }
 
@@ -72,7 +72,7 @@ async fn get(call: &Call<'_>) -> Result<Reply, Failure> {
 }
 
 /// The response of a server in this process, if it is as fresh as requested.
-async fn from_memory(call: &Call<'_>, options: &Options, key: &str) -> Option<(Option<Arc<Entry>>, AnswerMeta)> {
+async fn from_memory(call: &Call<'_>, options: &Options, key: &str) -> Option<(Option<Arc<Entry>>, ResponseMeta)> {
     let (entry, answer) = call.ctx.memory.as_ref()?.kv_get(&options.meta, key).await?;
     options.max_stale.is_none_or(|max| answer.last_contact <= max).then_some((entry, answer))
 }
@@ -81,7 +81,7 @@ async fn from_server(
     call: &Call<'_>,
     mut options: Options,
     key: &str,
-) -> Result<(Option<Arc<Entry>>, AnswerMeta), Failure> {
+) -> Result<(Option<Arc<Entry>>, ResponseMeta), Failure> {
     let request = GetRequest { key: key.to_owned() };
     let (reply, answer) = read!(call, &mut options, KvClient<_>, get, request)?;
     Ok((reply.entry.map(Arc::new), answer))

@@ -6,7 +6,7 @@
 mod root;
 
 use causeway_proto::access::Access;
-use causeway_proto::meta::AnswerMeta;
+use causeway_proto::meta::ResponseMeta;
 use http::Method;
 use serde::Serialize;
 use serde_json::json;
@@ -25,7 +25,7 @@ async fn unchanging(call: &Call<'_>, value: &(impl Serialize + ?Sized)) -> Resul
     if options.meta.min_index >= CONSTANT_INDEX {
         tokio::time::sleep(options.meta.wait_time(0.0)).await;
     }
-    let answer = AnswerMeta { index: CONSTANT_INDEX, known_leader: true, ..AnswerMeta::default() };
+    let answer = ResponseMeta { index: CONSTANT_INDEX, known_leader: true, ..ResponseMeta::default() };
     Ok(headed(call.json(value)?, &answer, &options))
 }
 

@@ -11,7 +11,7 @@ use causeway_api::documents::operator::{DatacenterUsage, Job, RaftConfiguration,
 use causeway_proto::catalog::DatacentersRequest;
 use causeway_proto::catalog::catalog_client::CatalogClient;
 use causeway_proto::jobs;
-use causeway_proto::meta::AnswerMeta;
+use causeway_proto::meta::ResponseMeta;
 use causeway_proto::operator::operator_client::OperatorClient;
 use causeway_proto::operator::{RemovePeerRequest, TransferLeaderRequest, UsageRequest};
 use causeway_proto::status::RaftConfigurationRequest;
@@ -65,7 +65,7 @@ pub(crate) async fn remove_peer(call: &Call<'_>) -> Result<Reply, Failure> {
 
 /// `/v1/operator/features`: feature gates of Consul 2, of which there are none here.
 pub(crate) fn features(call: &Call<'_>) -> Result<Reply, Failure> {
-    Ok(call.json(&[(); 0])?.meta(&AnswerMeta { index: 1, known_leader: true, ..AnswerMeta::default() }))
+    Ok(call.json(&[(); 0])?.meta(&ResponseMeta { index: 1, known_leader: true, ..ResponseMeta::default() }))
 }
 
 /// `/v1/operator/feature/NAME`.

@@ -227,7 +227,7 @@ struct QueryMetaJson {
     consistency_level: &'static str,
 }
 
-fn tail(answer: &causeway_proto::meta::AnswerMeta, consistency: Consistency) -> QueryMetaJson {
+fn tail(answer: &causeway_proto::meta::ResponseMeta, consistency: Consistency) -> QueryMetaJson {
     QueryMetaJson {
         index: 0,
         last_contact: u64::try_from(answer.last_contact.as_nanos()).unwrap_or(u64::MAX),

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use causeway_proto::federation::directory_client::DirectoryClient;
 use causeway_proto::federation::{SiteState, SiteStatus, SitesRequest};
-use causeway_proto::meta::{AnswerMeta, Meta};
+use causeway_proto::meta::{ResponseMeta, Meta};
 use tokio::time::{sleep, timeout};
 
 use super::{Datacenters, FIRST_LOOKUP_TIMEOUT, Inner, MAX_RESPONSE_BYTES, RPC_TIMEOUT};
@@ -44,7 +44,7 @@ impl Inner {
                     let datacenter = s.site.filter(|_| !left)?.datacenter;
                     Some(Site { datacenter: datacenter.as_str().into(), rtt_us, linked })
                 };
-                let index = AnswerMeta::of(&reply).index;
+                let index = ResponseMeta::of(&reply).index;
                 self.set_datacenters(reply.into_inner().sites.into_iter().filter_map(convert).collect());
                 return Some(index);
             }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use causeway_proto::config::config_client::ConfigClient;
 use causeway_proto::config::{EntriesReply, KnownImports, ListRequest};
-use causeway_proto::meta::{AnswerMeta, Consistency, Meta};
+use causeway_proto::meta::{ResponseMeta, Consistency, Meta};
 use causeway_proto::rejection::Reason;
 use causeway_util::backoff;
 use tokio::time::{sleep, timeout};
@@ -26,7 +26,7 @@ impl Inner {
     }
 
     async fn read_definitions(&self) {
-        let mut last = AnswerMeta::default();
+        let mut last = ResponseMeta::default();
         let mut known = KnownImports::default();
         let mut failures = 0_u32;
         let mut failing_since = None;
@@ -79,13 +79,13 @@ impl Inner {
         min_index: u64,
         wait: Duration,
         known: &KnownImports,
-    ) -> Result<(EntriesReply, AnswerMeta), Status> {
+    ) -> Result<(EntriesReply, ResponseMeta), Status> {
         let meta = Meta { consistency: Consistency::Stale, min_index, wait: Some(wait), ..Meta::default() };
         let request = ListRequest { known: Some(known.clone()), ..ListRequest::default() };
         let mut client = ConfigClient::new(self.channel.clone()).max_decoding_message_size(MAX_RESPONSE_BYTES);
         let reply = timeout(meta.wait_time(1.0) + RPC_TIMEOUT, client.list(meta.request(request))).await;
         let reply = reply.map_err(|_| Reason::Deadline.status("the request timed out"))??;
-        let answer = AnswerMeta::of(&reply);
+        let answer = ResponseMeta::of(&reply);
         Ok((reply.into_inner(), answer))
     }
 }

@@ -63,8 +63,7 @@ struct ServedFlow {
 
 /// Dependencies of [`TunnelServer`].
 #[derive(Clone)]
-// rename-later: TunnelServerParts
-pub struct ServicesParts {
+pub struct TunnelServerParts {
     /// Name of this node.
     pub node: String,
     /// Views of the services in this datacenter.
@@ -108,8 +107,8 @@ impl std::fmt::Debug for Services {
 
 impl Services {
     /// Starts without flows.
-    pub fn start(parts: ServicesParts, stop: CancellationToken) -> Self {
-        let ServicesParts { node, views, servers, members, registered } = parts;
+    pub fn start(parts: TunnelServerParts, stop: CancellationToken) -> Self {
+        let TunnelServerParts { node, views, servers, members, registered } = parts;
         let exports = Arc::new(Exports::new(servers));
         let services = Self(Arc::new(FlowServer {
             connector: Connector::new(node.clone(), views.clone(), exports.clone(), members.clone(), registered),

@@ -128,7 +128,7 @@ async fn echo(listener: TcpListener) {
 
 /// Waits until the listeners are as `holds` wants them.
 #[track_caller]
-fn until<'a>(tunnel: &'a Reach, holds: impl AsyncFn() -> bool + 'a) -> impl Future<Output = ()> + 'a {
+fn until<'a>(tunnel: &'a Tunnel, holds: impl AsyncFn() -> bool + 'a) -> impl Future<Output = ()> + 'a {
     let caller = std::panic::Location::caller();
     let deadline = Instant::now() + TEST_TIMEOUT;
     async move {
@@ -166,7 +166,7 @@ async fn a_connection_outlives_its_channel_and_ends_with_its_export() {
         fake.put(of, instance("db-1", "127.0.0.1", "mail", "mail", i32::from(mail_port)));
         Views::start(fake.channel(), own.to_owned(), views::Limits::default(), stop.clone())
     };
-    let there = ServicesParts {
+    let there = TunnelServerParts {
         node: "gw-2".to_owned(),
         views: views_of("dc2", "dc1"),
         servers: status.clone(),
@@ -191,7 +191,7 @@ async fn a_connection_outlives_its_channel_and_ends_with_its_export() {
         names_file: None,
         local_ports: Arc::new(move || local_ports.lock().clone()),
     };
-    let tunnel = Reach::start(parts, stop.clone());
+    let tunnel = Tunnel::start(parts, stop.clone());
     let host = |name| Host::new("dc2", Kind::Service, name);
     let deadline = std::time::Instant::now() + TEST_TIMEOUT;
     views.live_service("dc2", "db", deadline).await.unwrap();
@@ -309,7 +309,7 @@ async fn nothing_is_known_of_a_datacenter_that_never_said_what_it_exports() {
         local_ports: Arc::new(LocalPorts::new),
     };
 
-    let tunnel = Reach::start(parts, stop.clone());
+    let tunnel = Tunnel::start(parts, stop.clone());
     let host = Host::new("dc2", Kind::Service, "db");
     let address = async || tunnel.virtual_address(&host, std::time::Instant::now() + TEST_TIMEOUT).await;
     assert_eq!(address().await, Err(UnknownTarget));
@@ -353,7 +353,7 @@ async fn of_two_names_with_one_address_the_second_keeps_its_real_one() {
         names_file: None,
         local_ports: Arc::new(LocalPorts::new),
     };
-    let tunnel = Reach::start(parts, stop.clone());
+    let tunnel = Tunnel::start(parts, stop.clone());
     // As with the firewall rule, where no listener stands in the way of the second name.
     tunnel.0.redirect_rule_detected.set(()).unwrap();
     tunnel.0.redirected.send_replace(true);
@@ -379,7 +379,7 @@ async fn a_flow_that_is_opened_twice_connects_once() {
     servers.exported.store(true, Ordering::SeqCst);
     fake.put("dc1", instance("db-1", "127.0.0.1", "db", "db", i32::from(port)));
 
-    let parts = ServicesParts {
+    let parts = TunnelServerParts {
         node: "gw-2".to_owned(),
         views: Views::start(fake.channel(), "dc2".to_owned(), views::Limits::default(), stop.clone()),
         servers: Channel::new(StatusServer::new(servers)),
@@ -419,7 +419,7 @@ async fn whoever_may_not_connect_learns_nothing_and_makes_no_metrics() {
         tags: BTreeMap::new(),
         status: MemberStatus::Alive,
     };
-    let parts = ServicesParts {
+    let parts = TunnelServerParts {
         node: "gw-2".to_owned(),
         views: Views::start(fake.channel(), "dc2".to_owned(), views::Limits::default(), stop.clone()),
         servers: Channel::new(StatusServer::new(servers.clone())),

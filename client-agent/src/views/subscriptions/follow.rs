@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use causeway_proto::meta::{self, AnswerMeta, Consistency, Meta};
+use causeway_proto::meta::{self, ResponseMeta, Consistency, Meta};
 use causeway_proto::rejection::{self, Reason};
 use causeway_proto::trace::Trace;
 use causeway_proto::view::SubscribeRequest;
@@ -252,7 +252,7 @@ async fn follow_stream<C: Topic>(
             if let Some(outage) = outage.take_if(|_| age.is_zero()) {
                 outage.answered();
             }
-            machine.opened(boot_clock::now(), age, AnswerMeta::of(&response).last_contact);
+            machine.opened(boot_clock::now(), age, ResponseMeta::of(&response).last_contact);
             response.into_inner()
         }
         Ok(Err(status)) => {

@@ -8,7 +8,7 @@ use causeway_proto::command::Command;
 use causeway_proto::config::config_client::ConfigClient;
 use causeway_proto::config::{ApplyReply, ApplyRequest, EntriesReply, Entry, ListRequest, Source};
 use causeway_proto::jobs::Job;
-use causeway_proto::meta::{AnswerMeta, Meta};
+use causeway_proto::meta::{ResponseMeta, Meta};
 use causeway_proto::rejection::Reason;
 use parking_lot::Mutex;
 use tonic::Status;
@@ -160,9 +160,9 @@ fn announce(copy: &ConfigReplica, ours: &[Arc<Entry>], theirs: &[Entry], first: 
     }
 }
 
-async fn list(gateways: &Gateways, meta: &Meta, within: Duration) -> Result<(EntriesReply, AnswerMeta), Status> {
+async fn list(gateways: &Gateways, meta: &Meta, within: Duration) -> Result<(EntriesReply, ResponseMeta), Status> {
     let reply = gateways.call(meta, within, ListRequest::default(), client!(ConfigClient::list)).await?;
-    let answer = AnswerMeta::of(&reply);
+    let answer = ResponseMeta::of(&reply);
     Ok((reply.into_inner(), answer))
 }
 

@@ -13,7 +13,7 @@ use causeway_proto::command::{Command, Outcome, command};
 use causeway_proto::jobs;
 use causeway_proto::kv::kv_client::KvClient;
 use causeway_proto::kv::{Entry, ListRequest};
-use causeway_proto::meta::{AnswerMeta, Meta};
+use causeway_proto::meta::{ResponseMeta, Meta};
 use causeway_proto::name::is_reserved_key;
 use causeway_proto::rejection::Reason;
 use causeway_proto::status::status_client::StatusClient;
@@ -259,7 +259,7 @@ impl Replicator {
         let list = ListRequest { prefix: job.source.clone() };
         let answer =
             self.gateways.call(&meta, BLOCKING_QUERY_WAIT + RESPONSE_TIMEOUT, list, client!(KvClient::list)).await?;
-        let at = AnswerMeta::of(&answer).index;
+        let at = ResponseMeta::of(&answer).index;
         let mut source: Vec<Entry> = answer.into_inner().entries;
         // Servers of earlier releases list the federation's state, too.
         source.retain(|entry| !is_reserved_key(&entry.key));

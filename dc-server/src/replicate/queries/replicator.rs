@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use causeway_proto::command::Command;
 use causeway_proto::jobs::Job;
 use causeway_proto::member::take_derived;
-use causeway_proto::meta::{AnswerMeta, Meta};
+use causeway_proto::meta::{ResponseMeta, Meta};
 use causeway_proto::query::queries_client::QueriesClient;
 use causeway_proto::query::{ListRequest, QueriesReply};
 use tonic::Status;
@@ -112,9 +112,9 @@ async fn list(
     meta: &Meta,
     within: Duration,
     copies: bool,
-) -> Result<(QueriesReply, AnswerMeta), Status> {
+) -> Result<(QueriesReply, ResponseMeta), Status> {
     let reply = gateways.call(meta, within, ListRequest { copies }, client!(QueriesClient::list)).await?;
-    let answer = AnswerMeta::of(&reply);
+    let answer = ResponseMeta::of(&reply);
     Ok((reply.into_inner(), answer))
 }
 
@@ -151,7 +151,7 @@ mod tests {
         };
         let primary = Channel::from_fn(move |request: Request| {
             let mut reply = answer(body(&QueriesReply { queries: vec![theirs.clone()] }));
-            AnswerMeta { index: 5, ..AnswerMeta::default() }.write(reply.headers_mut());
+            ResponseMeta { index: 5, ..ResponseMeta::default() }.write(reply.headers_mut());
             async move {
                 if Meta::read(request.headers()).min_index > 0 {
                     std::future::pending::<()>().await;

@@ -5,7 +5,7 @@ use std::time::SystemTime;
 use std::{fs, io};
 
 use causeway_agent::registry::consul_registration::consul_registration;
-use causeway_agent::registry::{self, Folder};
+use causeway_agent::registry::{self, Subdirectory};
 use causeway_util::files;
 
 use super::DataDirError;
@@ -27,7 +27,7 @@ pub(super) fn take_over(consul: &Path, own: &Path, node: &str, keyring: bool) ->
 
     let unix = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let mut registrations = Vec::new();
-    for folder in Folder::ALL {
+    for folder in Subdirectory::ALL {
         for file in saved_files(&consul.join(folder.name()))? {
             match consul_registration(folder, &fs::read(&file).map_err(failed(&file, "cannot be read"))?, unix) {
                 Ok(registration) => registrations.push(registration),

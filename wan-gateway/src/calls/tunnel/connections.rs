@@ -200,7 +200,6 @@ struct Inner {
 
 /// The gateway's part of the tunnel; cheap to clone.
 #[derive(Clone)]
-// rename-later: Tunnel
 pub(crate) struct Flows(Arc<Inner>);
 
 impl std::fmt::Debug for Flows {

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use causeway_proto::channel::{Channel, Request, Response};
-use causeway_proto::meta::{AnswerMeta, GRPC_TIMEOUT, LAST_CONTACT, LAST_KNOWN, Meta};
+use causeway_proto::meta::{ResponseMeta, GRPC_TIMEOUT, LAST_CONTACT, LAST_KNOWN, Meta};
 use causeway_proto::rejection::{Reason, UNREACHABLE};
 use causeway_proto::trace::TRACEPARENT;
 use causeway_util::tasks::Tasks;
@@ -120,7 +120,7 @@ impl Shared {
     /// Another remote stream continues the topic, after a response with these headers.
     fn reopened(&self, now: Instant, headers: &HeaderMap) {
         self.topic().reopened();
-        self.freshness.lock().reopened(now, AnswerMeta::read(headers).last_contact);
+        self.freshness.lock().reopened(now, ResponseMeta::read(headers).last_contact);
     }
 
     fn finish(&self, status: Status) {
@@ -481,7 +481,7 @@ async fn follow_stream(
     let mut stream = match open(inner, &head, &request_body).await {
         Ok((headers, stream)) => {
             // The response may have taken long, but its content is current.
-            *shared.freshness.lock() = Freshness::new(inner.now(), AnswerMeta::read(&headers).last_contact);
+            *shared.freshness.lock() = Freshness::new(inner.now(), ResponseMeta::read(&headers).last_contact);
             shared.head.send_replace(Some(Ok(headers)));
             stream
         }

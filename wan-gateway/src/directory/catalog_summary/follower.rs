@@ -8,7 +8,7 @@ use causeway_proto::catalog::SummaryRequest;
 use causeway_proto::catalog::catalog_client::CatalogClient;
 use causeway_proto::channel::Channel;
 use causeway_proto::federation::v1::{CatalogSummary, SiteStatus};
-use causeway_proto::meta::{AnswerMeta, Consistency, Meta};
+use causeway_proto::meta::{ResponseMeta, Consistency, Meta};
 use causeway_proto::rejection::Reason;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
@@ -82,7 +82,7 @@ async fn query_servers(servers: Channel, answers: mpsc::Sender<ExportedSummary>)
         let request = client.summary(meta.request(SummaryRequest {}));
         let delay = match tokio::time::timeout(MAX_QUERY_WAIT + MAX_QUERY_WAIT / 16 + RESPONSE_GRACE, request).await {
             Ok(Ok(reply)) => {
-                let answer = AnswerMeta::of(&reply).index;
+                let answer = ResponseMeta::of(&reply).index;
                 let summary = reply.into_inner();
                 // A lower index comes from another server.
                 index = if answer < index { 0 } else { answer };

@@ -12,7 +12,7 @@ use causeway_proto::federation::v1::directory_server::Directory;
 use causeway_proto::federation::v1::{
     self as wire, ExamineReply, ExamineRequest, RenewReply, RenewRequest, SiteStatus, SitesReply, SitesRequest,
 };
-use causeway_proto::meta::{AnswerMeta, Meta};
+use causeway_proto::meta::{ResponseMeta, Meta};
 use causeway_proto::rejection::Reason;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tonic::{Request, Response, Status};
@@ -125,7 +125,7 @@ pub(super) struct DirectoryService {
 }
 
 fn answer(index: u64, reply: SitesReply) -> Response<SitesReply> {
-    AnswerMeta { index, known_leader: true, last_contact: Duration::ZERO, filtered: false }.response(reply)
+    ResponseMeta { index, known_leader: true, last_contact: Duration::ZERO, filtered: false }.response(reply)
 }
 
 impl DirectoryService {

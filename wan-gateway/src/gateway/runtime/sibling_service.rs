@@ -6,7 +6,7 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use causeway_proto::channel::{Request, Response};
-use causeway_proto::meta::{AnswerMeta, Meta};
+use causeway_proto::meta::{ResponseMeta, Meta};
 use causeway_proto::peer::{Peer, Role};
 use causeway_proto::rejection::Reason;
 use http::HeaderMap;
@@ -73,7 +73,7 @@ impl SiblingService {
         let report = report.await.map_err(|_| stopping())?;
 
         let mut response = Response::new(Body::new(Full::new(Bytes::from(report.encode_to_vec()))));
-        AnswerMeta { index, ..AnswerMeta::default() }.write(response.headers_mut());
+        ResponseMeta { index, ..ResponseMeta::default() }.write(response.headers_mut());
         Ok(response)
     }
 }

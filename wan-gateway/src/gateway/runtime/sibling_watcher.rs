@@ -10,7 +10,7 @@ use causeway_proto::channel::{Channel, MAX_MESSAGE, Request};
 use causeway_proto::federation::v1::SitesRequest;
 use causeway_proto::federation::v1::directory_client::DirectoryClient;
 use causeway_proto::member::Members;
-use causeway_proto::meta::{AnswerMeta, Meta};
+use causeway_proto::meta::{ResponseMeta, Meta};
 use causeway_proto::peer::Role;
 use causeway_proto::rejection::Reason;
 use causeway_rpc::dial::Dialer;
@@ -146,7 +146,7 @@ async fn query(channel: &Channel, known: Known) -> Result<(u64, SiblingReport), 
         None => {}
     }
 
-    let index = AnswerMeta::read(response.headers()).index;
+    let index = ResponseMeta::read(response.headers()).index;
     let body = Limited::new(response.into_body(), MAX_MESSAGE).collect().await;
     let body = body.map_err(|error| Reason::Unreachable.status(error.to_string()))?.to_bytes();
     let report = SiblingReport::decode(body).map_err(|error| Reason::Internal.status(error.to_string()))?;
@@ -157,6 +157,6 @@ async fn query(channel: &Channel, known: Known) -> Result<(u64, SiblingReport), 
 async fn query_earlier_release(channel: &Channel, meta: &Meta) -> Result<(u64, SiblingReport), Status> {
     let mut client = DirectoryClient::new(channel.clone()).max_decoding_message_size(MAX_MESSAGE);
     let reply = client.sites(meta.request(SitesRequest { links: true, ..SitesRequest::default() })).await?;
-    let index = AnswerMeta::of(&reply).index;
+    let index = ResponseMeta::of(&reply).index;
     Ok((index, SiblingReport { statuses: reply.into_inner().sites, ..SiblingReport::default() }))
 }

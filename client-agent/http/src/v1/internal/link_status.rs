@@ -8,7 +8,7 @@ use causeway_api::render::time;
 use causeway_proto::access::{Access, Permission};
 use causeway_proto::federation::directory_client::DirectoryClient;
 use causeway_proto::federation::{LinkStatus, SiteChange, SiteState, SiteStatus, SitesReply, SitesRequest};
-use causeway_proto::meta::AnswerMeta;
+use causeway_proto::meta::ResponseMeta;
 use serde::ser::SerializeStruct;
 use serde::{Serialize, Serializer};
 
@@ -114,7 +114,7 @@ fn is_of(reply: &SitesReply, datacenter: &str) -> bool {
 
 /// Asks a gateway of this datacenter, or of `?dc=`, for its links and its last `changes`. The gateway in this process answers if there is
 /// one.
-pub(crate) async fn query_gateway(call: &Call<'_>, changes: u32) -> Result<(SitesReply, AnswerMeta), Failure> {
+pub(crate) async fn query_gateway(call: &Call<'_>, changes: u32) -> Result<(SitesReply, ResponseMeta), Failure> {
     let mut options = call.options()?;
     let datacenter = options.meta.datacenter.clone();
     let gateway = call.ctx.federation.as_ref().filter(|_| datacenter.is_none()).map(|port| port.directory());

@@ -7,7 +7,7 @@ use causeway_api::filter_fields::Shape;
 use causeway_api::render::{CheckJson, Rendering, Seq, ServiceHealthJson, ServiceJson};
 use causeway_proto::catalog::catalog_client::CatalogClient;
 use causeway_proto::catalog::{Check, InventoryRequest, Node, NodeInventory, Service, ServiceCount, ServiceHealth};
-use causeway_proto::meta::AnswerMeta;
+use causeway_proto::meta::ResponseMeta;
 use causeway_util::time::TimeText;
 use serde::{Serialize, Serializer};
 
@@ -19,7 +19,7 @@ use crate::message::reply::Reply;
 /// The catalog at one moment.
 struct Catalog {
     nodes: Vec<NodeInventory>,
-    answer: AnswerMeta,
+    answer: ResponseMeta,
 }
 
 /// Reads all nodes, or the one with this name, with their services and checks.
@@ -286,7 +286,7 @@ pub(crate) async fn overview(call: &Call<'_>) -> Result<Reply, Failure> {
 
 fn nothing_federated(call: &Call<'_>, empty: &impl Serialize) -> Result<Reply, Failure> {
     crate::message::params::token(&call.params, call.headers)?;
-    let answer = AnswerMeta { index: 1, known_leader: true, ..AnswerMeta::default() };
+    let answer = ResponseMeta { index: 1, known_leader: true, ..ResponseMeta::default() };
     Ok(call.json(empty)?.meta(&answer))
 }
 
@@ -334,7 +334,7 @@ mod tests {
             on("a", &[service("1", "x"), service("2", "y")], &of_a),
             on("b", &[service("1", "x")], &[check("b", "1", "critical")]),
         ];
-        let catalog = Catalog { nodes, answer: AnswerMeta::default() };
+        let catalog = Catalog { nodes, answer: ResponseMeta::default() };
         let all = summaries(&catalog, &|_, _, _| Ok(true)).unwrap();
         assert_eq!(all.len(), 1);
         assert!(summaries(&catalog, &|node, _, _| Ok(node.name == "c")).unwrap().is_empty());

@@ -9,7 +9,7 @@ use causeway_proto::acl::{Bootstrap, Change, Item, Kind, ListRequest, PrimaryRec
 use causeway_proto::command::{Command, command};
 use causeway_proto::jobs::Job;
 use causeway_proto::member::{know_level, take_derived};
-use causeway_proto::meta::{AnswerMeta, Meta};
+use causeway_proto::meta::{ResponseMeta, Meta};
 use causeway_proto::rejection::Reason;
 use causeway_util::uuid::random as uuid_v4;
 use tonic::Status;
@@ -198,7 +198,7 @@ impl Acls {
         }
 
         let reply = reply?;
-        let at = AnswerMeta::of(&reply).index;
+        let at = ResponseMeta::of(&reply).index;
         let mut reply = reply.into_inner();
         // While servers are being upgraded, the copies omit what earlier releases do not know, and so until an operator rules out
         // a downgrade; the use of such features elsewhere must not do that. Once the log may contain them, all servers know them:

@@ -99,7 +99,7 @@ async fn a_new_subscriber_learns_how_stale_the_server_is() {
     events.snapshot(true, true).await;
     for last_contact_ms in [60_000, 10] {
         events.heartbeat(last_contact_ms).await;
-        let head_changes = AnswerMeta::read(subscribe(&views).await.headers()).last_contact;
+        let head_changes = ResponseMeta::read(subscribe(&views).await.headers()).last_contact;
         assert_eq!(head_changes, Duration::from_millis(last_contact_ms));
     }
 }
