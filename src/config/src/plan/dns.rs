@@ -7,7 +7,7 @@ use causeway_certs::material::Files;
 
 use super::Plan;
 use super::address::Checker;
-use super::definitions::{Reader, each};
+use super::definitions::{Reader, for_each_object};
 use crate::options::{ConfigError, Def, table as t};
 
 /// Listeners of encrypted DNS.
@@ -61,12 +61,12 @@ impl Plan {
     pub fn zone_files(&self) -> Result<Vec<ZoneFile>, ConfigError> {
         let mut zones = Vec::new();
         for (value, origin) in self.settings.raw(&t::DNS_ZONES) {
-            each(value, origin, t::DNS_ZONES.key, &mut |object| {
+            for_each_object(value, origin, t::DNS_ZONES.key, &mut |object| {
                 let reader = Reader::new(origin, t::DNS_ZONES.key, object);
-                reader.only(&["name", "file"])?;
-                let required = |key: &str| match reader.text(key)? {
+                reader.reject_unknown_keys(&["name", "file"])?;
+                let required = |key: &str| match reader.string(key)? {
                     text if text.is_empty() => {
-                        Err(reader.fail(key, r#"is missing: write { name = "corp.example", file = "corp.zone" }"#))
+                        Err(reader.error(key, r#"is missing: write { name = "corp.example", file = "corp.zone" }"#))
                     }
                     text => Ok(text),
                 };
