@@ -8,17 +8,18 @@
 mod output;
 mod runner;
 
+use causeway_api::exec_job::ExecJobError;
 pub use runner::{Dependencies, serve};
 
 /// Why a job failed.
 #[derive(Debug, thiserror::Error)]
 enum JobError {
     #[error("cannot decode the job in the event's payload: {0}")]
-    Payload(String),
+    Payload(ExecJobError),
     #[error("no job at {0}; it was cancelled, or this agent reads the keys of another datacenter")]
     Missing(String),
     #[error("the job at {key} cannot be read: {reason}")]
-    Garbled { key: String, reason: String },
+    Garbled { key: String, reason: ExecJobError },
     #[error("key {key} cannot be {what}: {reason}")]
     Store { key: String, what: &'static str, reason: String },
     #[error("key {0} was not written: the job's session has ended")]

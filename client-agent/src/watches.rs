@@ -128,12 +128,12 @@ async fn follow(plan: Plan, send_request: SendRequest, handlers: Arc<HandlerCont
     loop {
         let began = Instant::now();
         let before = progress.index();
-        let question = send_request(plan.watch.path(before, BLOCKING_QUERY_WAIT), plan.watch.token.clone());
-        let answer = match timeout(QUERY_TIMEOUT, question).await {
+        let request = send_request(plan.watch.path(before, BLOCKING_QUERY_WAIT), plan.watch.token.clone());
+        let answer = match timeout(QUERY_TIMEOUT, request).await {
             Ok(answer) => answer,
             Err(_) => Err("no answer in time".to_owned()),
         };
-        let data = answer.and_then(|a| Ok((a.index, plan.watch.data(a.status, &a.body)?)));
+        let data = answer.and_then(|a| Ok((a.index, plan.watch.data(a.status, &a.body).map_err(|error| error.to_string())?)));
         match data {
             Err(error) => {
                 let wait = progress.failed();

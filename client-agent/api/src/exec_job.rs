@@ -10,6 +10,23 @@ const MIN_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
 /// Longest interval between them.
 const MAX_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(60);
 
+/// Why the announcement or the description of a job is refused.
+#[derive(Debug, thiserror::Error)]
+pub enum ExecJobError {
+    /// It is not the expected JSON.
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+    /// The session is not a UUID.
+    #[error("{0:?} is no session")]
+    InvalidSession(String),
+    /// The script is not in base64.
+    #[error("script: {0}")]
+    Script(#[from] base64::Base64Error),
+    /// The job has no command, arguments or script.
+    #[error("nothing to run")]
+    Empty,
+}
+
 /// Payload of the event that announces a job.
 #[derive(Debug, Deserialize, PartialEq, Eq)]
 #[serde(rename_all = "PascalCase")]
@@ -50,10 +67,10 @@ impl Call {
     }
 
     /// Parses the payload of an event. The session must be a UUID, since it becomes part of keys.
-    pub fn read(payload: &[u8]) -> Result<Self, String> {
-        let call: Self = serde_json::from_slice(payload).map_err(|e| e.to_string())?;
+    pub fn read(payload: &[u8]) -> Result<Self, ExecJobError> {
+        let call: Self = serde_json::from_slice(payload)?;
         if causeway_util::uuid::parse(&call.session).is_none() {
-            return Err(format!("{:?} is no session", call.session));
+            return Err(ExecJobError::InvalidSession(call.session));
         }
         Ok(call)
     }
@@ -91,16 +108,16 @@ pub enum Run {
 
 impl Job {
     /// Parses the value of the key that describes a job.
-    pub fn read(value: &[u8]) -> Result<Self, String> {
-        let written: ExecJobJson = serde_json::from_slice(value).map_err(|e| e.to_string())?;
+    pub fn read(value: &[u8]) -> Result<Self, ExecJobError> {
+        let written: ExecJobJson = serde_json::from_slice(value)?;
         let mut args = written.args.unwrap_or_default().into_iter();
-        let script = base64::decode(written.script.unwrap_or_default()).map_err(|e| format!("script: {e}"))?;
+        let script = base64::decode(written.script.unwrap_or_default())?;
         // In the order of precedence of Consul's agents.
         let run = match (args.next(), written.command.unwrap_or_default()) {
             (Some(program), _) => Run::Program(program, args.collect()),
             _ if !script.is_empty() => Run::Script(script),
             (_, line) if !line.is_empty() => Run::Line(line),
-            _ => return Err("nothing to run".to_owned()),
+            _ => return Err(ExecJobError::Empty),
         };
         let wait = Duration::from_nanos(u64::try_from(written.wait.unwrap_or(0)).unwrap_or(0));
         Ok(Self { run, heartbeat: wait.clamp(MIN_HEARTBEAT_INTERVAL, MAX_HEARTBEAT_INTERVAL) })

@@ -4,6 +4,34 @@ use std::collections::BTreeSet;
 
 use causeway_proto::catalog::{Service, ServicePort};
 
+/// Why the named ports of a service are refused, in Consul's words.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum PortsError {
+    /// A port has no name.
+    #[error("Ports.Name cannot be empty")]
+    EmptyName,
+    /// A port is not between 1 and 65535.
+    #[error("Ports.Port must be non-zero")]
+    OutOfRange,
+    /// Two ports have this name.
+    #[error("Ports.Name {0:?} has to be unique")]
+    DuplicateName(String),
+    /// More than one port is the default.
+    #[error("only one port can be marked as default")]
+    SeveralDefaults,
+    /// No port is the default.
+    #[error("one of the Ports must be marked as Default")]
+    NoDefault,
+    /// The service's own port is not the default one.
+    #[error("Port is {port}, and the default of Ports is {default}: leave Port out")]
+    Conflict {
+        /// The service's own port.
+        port: i32,
+        /// The default of its named ports.
+        default: i32,
+    },
+}
+
 /// The port that a tag in a DNS name selects: `http.port` in `http.port.web.service.consul`.
 // rename-later: port_for_tag
 pub fn of_tag(service: &Service, tag: &str) -> Option<i32> {
@@ -17,35 +45,33 @@ pub fn answers_to(service: &Service, tag: &str) -> bool {
     service.tags.iter().any(|own| own.to_lowercase() == tag) || of_tag(service, tag).is_some()
 }
 
-/// The default port of a service with these ports, and with `port` as its own. Refusals have Consul's texts.
+/// The default port of a service with these ports, and with `port` as its own.
 ///
 /// # Errors
 /// The first invalid port and the reason.
-pub fn default_port(port: i32, ports: &[ServicePort]) -> Result<i32, String> {
+pub fn default_port(port: i32, ports: &[ServicePort]) -> Result<i32, PortsError> {
     let mut default = None;
     let mut names = BTreeSet::new();
 
     for one in ports {
         if one.name.trim().is_empty() {
-            return Err("Ports.Name cannot be empty".to_owned());
+            return Err(PortsError::EmptyName);
         }
         if !(1..=65535).contains(&one.port) {
-            return Err("Ports.Port must be non-zero".to_owned());
+            return Err(PortsError::OutOfRange);
         }
         if !names.insert(one.name.as_str()) {
-            return Err(format!("Ports.Name {:?} has to be unique", one.name));
+            return Err(PortsError::DuplicateName(one.name.clone()));
         }
         if one.default && default.replace(one.port).is_some() {
-            return Err("only one port can be marked as default".to_owned());
+            return Err(PortsError::SeveralDefaults);
         }
     }
 
     match default {
         _ if ports.is_empty() => Ok(port),
-        None => Err("one of the Ports must be marked as Default".to_owned()),
-        Some(default) if port != 0 && port != default => {
-            Err(format!("Port is {port}, and the default of Ports is {default}: leave Port out"))
-        }
+        None => Err(PortsError::NoDefault),
+        Some(default) if port != 0 && port != default => Err(PortsError::Conflict { port, default }),
         Some(default) => Ok(default),
     }
 }
@@ -80,7 +106,7 @@ mod tests {
     fn many_ports_are_checked_in_one_pass() {
         let mut ports: Vec<_> = (0..300_000).map(|n| port(&n.to_string(), 80, n == 0)).collect();
         ports.push(port("7", 81, false));
-        assert_eq!(default_port(0, &ports), Err("Ports.Name \"7\" has to be unique".to_owned()));
+        assert_eq!(default_port(0, &ports), Err(PortsError::DuplicateName("7".to_owned())));
     }
 
     #[test]
@@ -98,7 +124,11 @@ mod tests {
             (0, vec![port(" ", 1, true)], Err("Ports.Name cannot be empty")),
             (0, vec![port("a", 0, true)], Err("Ports.Port must be non-zero")),
         ] {
-            assert_eq!(default_port(own, &ports), expected.map_err(str::to_owned), "{own} {ports:?}");
+            assert_eq!(
+                default_port(own, &ports).map_err(|error| error.to_string()),
+                expected.map_err(str::to_owned),
+                "{own} {ports:?}"
+            );
         }
     }
 }

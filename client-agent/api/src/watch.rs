@@ -99,6 +99,22 @@ pub enum PlanError {
     Invalid(String),
 }
 
+/// Why the response to the query of a watch has no result.
+#[derive(Debug, thiserror::Error)]
+pub enum ResponseError {
+    /// The query failed. The text is that of Consul's client.
+    #[error("Unexpected response code: {status} ({body})")]
+    Status {
+        /// The HTTP status.
+        status: u16,
+        /// The body of the response.
+        body: String,
+    },
+    /// The body is not JSON.
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+}
+
 fn invalid<T>(text: impl Into<String>) -> Result<T, PlanError> {
     Err(PlanError::Invalid(text.into()))
 }
@@ -239,15 +255,15 @@ impl Watch {
     }
 
     /// The result for the handler. A missing key is `null`.
-    pub fn data(&self, status: u16, body: &[u8]) -> Result<Value, String> {
+    pub fn data(&self, status: u16, body: &[u8]) -> Result<Value, ResponseError> {
         let keys = matches!(self.kind, Kind::Key(_) | Kind::KeyPrefix(_));
         if status == 404 && keys {
             return Ok(Value::Null);
         }
         if !(200..300).contains(&status) {
-            return Err(format!("Unexpected response code: {status} ({})", String::from_utf8_lossy(body).trim()));
+            return Err(ResponseError::Status { status, body: String::from_utf8_lossy(body).trim().to_owned() });
         }
-        let value: Value = serde_json::from_slice(body).map_err(|e| e.to_string())?;
+        let value: Value = serde_json::from_slice(body)?;
         Ok(match (&self.kind, value) {
             (Kind::Key(_), Value::Array(list)) => list.into_iter().next().map_or(Value::Null, pair),
             (Kind::KeyPrefix(_), Value::Array(list)) => Value::Array(list.into_iter().map(pair).collect()),
@@ -450,7 +466,7 @@ mod tests {
         );
         assert_eq!(key.data(404, b"").unwrap(), Value::Null);
         assert_eq!(
-            key.data(500, b"No cluster leader\n").unwrap_err(),
+            key.data(500, b"No cluster leader\n").unwrap_err().to_string(),
             "Unexpected response code: 500 (No cluster leader)"
         );
         let nodes = watch(json!({"type":"nodes","args":["x"]}));

@@ -107,7 +107,7 @@ async fn follow(api: &Api, watch: &Watch, input: &Input, mut signals: Signals) -
             answer = api.request_async("GET", &path, "") => answer,
         };
         let data = answer.and_then(|a| {
-            let data = watch.data(a.code, &a.body).map_err(ApiError::Unreadable)?;
+            let data = watch.data(a.code, &a.body).map_err(|error| ApiError::Unreadable(error.to_string()))?;
             Ok((a.index, data))
         });
 

@@ -309,7 +309,7 @@ pub fn catalog_service(f: &Fields<'_>) -> Result<Service, DecodeError> {
     let id = f.text("ID")?;
     let (passing, warning) = f.weights()?.filter(|(passing, _)| *passing != 0).unwrap_or((1, 1));
     let ports = f.ports()?;
-    let port = service_ports::default_port(f.int("Port")?, &ports).map_err(DecodeError)?;
+    let port = service_ports::default_port(f.int("Port")?, &ports).map_err(|error| DecodeError(error.to_string()))?;
 
     Ok(Service {
         id: if id.is_empty() { name.clone() } else { id },

@@ -373,6 +373,7 @@ mod tests {
         std::fs::write(&path, "nonsense").unwrap();
         let error = open(Some(&path), vec![]).await.unwrap_err().to_string();
         assert!(error.contains("local.keyring") && error.contains("not a JSON list"), "{error}");
+        std::fs::remove_file(&path).unwrap();
         assert_eq!(open(Some(&path), vec![]).await.unwrap(), Ring::default());
         assert!(!path.exists(), "without keys there is no file");
     }
