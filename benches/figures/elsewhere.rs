@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use causeway_testkit::harness::{SOON, wait};
+use causeway_testkit::harness::{TEST_TIMEOUT, wait};
 use causeway_testkit::table::Table;
 use hickory_proto::rr::RecordType;
 use serde_json::json;
@@ -20,7 +20,7 @@ pub fn rows(table: &mut Table, subject: &Subject, rounds: usize) {
     });
     here.put("/v1/config", &entry.to_string()).ok().unwrap();
     let answers = |port: u16| {
-        wait(&format!("the instance at port {port}"), SOON, || {
+        wait(&format!("the instance at port {port}"), TEST_TIMEOUT, || {
             match here.dig("plain.service.consul.", RecordType::SRV)?.ports() {
                 ports if ports == [port] => Ok(()),
                 ports => Err(format!("{ports:?}")),

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use causeway_testkit::harness::{Dir, Federation, Node, Part, wait};
+use causeway_testkit::harness::{Dir, Federation, Node, NodeKind, wait};
 use serde_json::{Value, json};
 
 /// Two datacenters with three servers and an agent each, and a gateway each with Causeway.
@@ -26,9 +26,9 @@ impl Subject {
         let mut nodes = Vec::new();
         for dc in ["dc1", "dc2"] {
             for s in 1..=3 {
-                nodes.push(Node::new(&format!("{dc}-server-{s}"), dc, Part::Server, &dir.0));
+                nodes.push(Node::new(&format!("{dc}-server-{s}"), dc, NodeKind::Server, &dir.0));
             }
-            nodes.push(Node::new(&format!("{dc}-agent"), dc, Part::Agent, &dir.0));
+            nodes.push(Node::new(&format!("{dc}-agent"), dc, NodeKind::Agent, &dir.0));
         }
 
         for node in &nodes {
@@ -41,13 +41,13 @@ impl Subject {
                 "node_name": node.name, "datacenter": node.dc, "data_dir": node.dir.join("data"), "bind_addr": "127.0.0.1",
                 "retry_join": lan, "retry_interval": "250ms", "performance": {"raft_multiplier": 1}, "disable_update_check": true,
                 "limits": {"http_max_conns_per_client": 1000},
-                "ports": {"serf_lan": node.serf, "serf_wan": if node.part == Part::Server { json!(node.wan) } else { json!(-1) },
+                "ports": {"serf_lan": node.serf, "serf_wan": if node.role == NodeKind::Server { json!(node.wan) } else { json!(-1) },
                           "http": node.http, "dns": node.dns, "server": node.rpc, "grpc": -1},
             });
-            if node.part == Part::Server {
+            if node.role == NodeKind::Server {
                 let wan: Vec<String> = nodes
                     .iter()
-                    .filter(|n| n.dc != node.dc && n.part == Part::Server)
+                    .filter(|n| n.dc != node.dc && n.role == NodeKind::Server)
                     .map(|n| format!("127.0.0.1:{}", n.wan))
                     .collect();
                 config["server"] = json!(true);
@@ -144,7 +144,7 @@ impl Subject {
         self.federation
             .nodes
             .iter()
-            .filter(|n| n.dc == dc && n.part == Part::Server && n.child.is_some())
+            .filter(|n| n.dc == dc && n.role == NodeKind::Server && n.child.is_some())
             .map(Node::pid)
             .collect()
     }

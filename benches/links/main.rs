@@ -30,7 +30,7 @@ fn main() {
 #[cfg(target_os = "linux")]
 fn main() {
     bare::serve_if_selected();
-    if let Some(reason) = lab::lacking() {
+    if let Some(reason) = lab::unavailable_reason() {
         println!("links: needs root, ip and nft; nothing is measured here ({reason})");
         return;
     }

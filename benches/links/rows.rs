@@ -4,7 +4,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use causeway_testkit::harness::{self, pause, wait};
+use causeway_testkit::harness::{self, poll_delay, wait};
 use causeway_testkit::usage;
 use serde_json::json;
 
@@ -319,7 +319,7 @@ fn heal(subject: &Subject, after: Duration) -> [f64; 2] {
         let healed = Instant::now();
         let mut took = None;
         while took.is_none() && healed.elapsed() < ROW_TIMEOUT {
-            pause();
+            poll_delay();
             took = first.lock().unwrap().map(|(at, read)| (at.saturating_duration_since(healed), read));
         }
         println!("  {} healed: first good answer after, of a read that took: {took:?}", subject.kind().name());
@@ -399,7 +399,7 @@ pub fn gateway(subject: &mut Subject, table: &mut Table) {
     let mut worst = f64::NEG_INFINITY;
     let mut first = String::new();
     for victim in subject.victims() {
-        let space = subject.pair.sites[0].name.clone();
+        let space = subject.pair.datacenters[0].name.clone();
         let stop = AtomicBool::new(false);
         let seen = std::thread::scope(|scope| {
             let load = scope.spawn(|| {

@@ -4,7 +4,7 @@ use std::net::{IpAddr, UdpSocket};
 use std::time::Duration;
 
 use causeway_testkit::bare::Bare;
-use causeway_testkit::harness::{Dir, Federation, Node, Part, causeway, signal, wait};
+use causeway_testkit::harness::{Dir, Federation, Node, NodeKind, causeway, signal, wait};
 use causeway_testkit::lab::{Pair, Space};
 use causeway_testkit::usage;
 use serde_json::{Value, json};
@@ -51,7 +51,7 @@ impl Subject {
         let mut federation = Federation::prepare(name, 2, 1);
         for dc in ["dc1", "dc2"] {
             for n in 2..=gateways {
-                let node = Node::new(&format!("{dc}-gateway-{n}"), dc, Part::Gateway, &federation.dir.0);
+                let node = Node::new(&format!("{dc}-gateway-{n}"), dc, NodeKind::Gateway, &federation.dir.0);
                 let mut config = federation.node(&format!("{dc}-gateway")).config();
                 node.set_identity(&mut config);
                 config["retry_join"] =
@@ -61,7 +61,7 @@ impl Subject {
                 federation.nodes.push(node);
             }
         }
-        let gateways = || federation.nodes.iter().filter(|n| n.part == Part::Gateway);
+        let gateways = || federation.nodes.iter().filter(|n| n.role == NodeKind::Gateway);
         let at = |node: &Node| format!("{}:{}", Pair::ADDRESSES[side(&node.dc)], node.wan);
         let hubs: Vec<String> = gateways().filter(|n| n.dc == "dc1").map(at).collect();
         for node in gateways() {
@@ -79,9 +79,9 @@ impl Subject {
         let mut nodes = Vec::new();
         for (dc, servers) in [("dc1", 1), ("dc2", servers)] {
             for s in 1..=servers {
-                nodes.push(Node::new(&format!("{dc}-server-{s}"), dc, Part::Server, &dir.0));
+                nodes.push(Node::new(&format!("{dc}-server-{s}"), dc, NodeKind::Server, &dir.0));
             }
-            nodes.push(Node::new(&format!("{dc}-agent"), dc, Part::Agent, &dir.0));
+            nodes.push(Node::new(&format!("{dc}-agent"), dc, NodeKind::Agent, &dir.0));
         }
 
         for node in &nodes {
@@ -92,16 +92,16 @@ impl Subject {
                 "node_name": node.name, "datacenter": node.dc, "data_dir": node.dir.join("data"), "bind_addr": own,
                 "client_addr": "127.0.0.1", "retry_join": lan, "retry_interval": "250ms", "disable_update_check": true,
                 "performance": {"raft_multiplier": 1}, "limits": {"http_max_conns_per_client": 1000},
-                "ports": {"serf_lan": node.serf, "serf_wan": if node.part == Part::Server { json!(node.wan) } else { json!(-1) },
+                "ports": {"serf_lan": node.serf, "serf_wan": if node.role == NodeKind::Server { json!(node.wan) } else { json!(-1) },
                           "http": node.http, "dns": node.dns, "server": node.rpc, "grpc": -1},
             });
-            if node.part == Part::Server {
+            if node.role == NodeKind::Server {
                 let other = Pair::ADDRESSES[1 - side(&node.dc)];
                 let wan: Vec<String> =
-                    among(false).filter(|n| n.part == Part::Server).map(|n| format!("{other}:{}", n.wan)).collect();
+                    among(false).filter(|n| n.role == NodeKind::Server).map(|n| format!("{other}:{}", n.wan)).collect();
                 config["server"] = json!(true);
                 config["bootstrap_expect"] =
-                    json!(nodes.iter().filter(|n| n.dc == node.dc && n.part == Part::Server).count());
+                    json!(nodes.iter().filter(|n| n.dc == node.dc && n.role == NodeKind::Server).count());
                 config["retry_join_wan"] = json!(wan);
                 config["retry_interval_wan"] = json!("250ms");
             }
@@ -117,7 +117,7 @@ impl Subject {
     }
 
     fn space(&self, dc: &str) -> &Space {
-        &self.pair.sites[side(dc)]
+        &self.pair.datacenters[side(dc)]
     }
 
     /// Runs a function in the network namespace of a datacenter.
@@ -132,7 +132,7 @@ impl Subject {
 
     /// Sets a key in the configuration of the servers of a datacenter. Call it before the start or a reload.
     pub fn configure(&self, dc: &str, key: &str, value: &Value) {
-        for node in self.federation.nodes.iter().filter(|n| n.dc == dc && n.part == Part::Server) {
+        for node in self.federation.nodes.iter().filter(|n| n.dc == dc && n.role == NodeKind::Server) {
             let mut config = node.config();
             config[key] = value.clone();
             node.write_config(&config);
@@ -152,7 +152,7 @@ impl Subject {
     pub fn launch(&mut self, name: &str) {
         let bin = self.consul.clone();
         let node = self.federation.node_mut(name);
-        let space = &self.pair.sites[side(&node.dc)];
+        let space = &self.pair.datacenters[side(&node.dc)];
         space.within(|| match bin {
             None => node.start_quietly(),
             Some(bin) => node.start_consul(&bin, "err"),
@@ -168,7 +168,7 @@ impl Subject {
 
     /// Makes the servers of a datacenter reload their configuration.
     pub fn reload(&self, dc: &str) {
-        for server in self.federation.nodes.iter().filter(|n| n.dc == dc && n.part == Part::Server) {
+        for server in self.federation.nodes.iter().filter(|n| n.dc == dc && n.role == NodeKind::Server) {
             self.within(dc, || server.put("/v1/agent/reload", "")).ok().unwrap();
         }
     }
@@ -213,10 +213,10 @@ impl Subject {
                 });
             }
         }
-        for gateway in nodes.iter().filter(|n| n.part == Part::Gateway) {
+        for gateway in nodes.iter().filter(|n| n.role == NodeKind::Gateway) {
             wait(&format!("{} to be linked", gateway.name), START_TIMEOUT, || self.linked(gateway));
         }
-        for server in nodes.iter().filter(|n| self.consul.is_some() && n.part == Part::Server) {
+        for server in nodes.iter().filter(|n| self.consul.is_some() && n.role == NodeKind::Server) {
             wait(&format!("{} to see all servers", server.name), START_TIMEOUT, || self.wan_alive(server));
         }
     }
@@ -234,7 +234,7 @@ impl Subject {
     fn wan_alive(&self, server: &Node) -> Result<(), String> {
         let members = self.within(&server.dc, || server.get("/v1/agent/members?wan=1")).json()?;
         let alive = members.as_array().map_or(0, |m| m.iter().filter(|m| m["Status"] == 1).count());
-        let all = self.federation.nodes.iter().filter(|n| n.part == Part::Server).count();
+        let all = self.federation.nodes.iter().filter(|n| n.role == NodeKind::Server).count();
         if alive == all { Ok(()) } else { Err(format!("{alive} of {all} servers")) }
     }
 
@@ -314,7 +314,7 @@ impl Subject {
     pub fn victims(&self) -> Vec<String> {
         let nodes = self.federation.nodes.iter();
         if self.consul.is_none() {
-            return nodes.filter(|n| n.part == Part::Gateway).map(|n| n.name.clone()).collect();
+            return nodes.filter(|n| n.role == NodeKind::Gateway).map(|n| n.name.clone()).collect();
         }
         let leader = wait("a leader of dc2", START_TIMEOUT, || {
             let server = self.node("dc2-server-1");
@@ -322,6 +322,9 @@ impl Subject {
             let port = summary.as_str().and_then(|s| s.rsplit_once(':')).and_then(|(_, p)| p.parse::<u16>().ok());
             port.ok_or_else(|| summary.to_string())
         });
-        nodes.filter(|n| n.dc == "dc2" && n.part == Part::Server && n.rpc != leader).map(|n| n.name.clone()).collect()
+        nodes
+            .filter(|n| n.dc == "dc2" && n.role == NodeKind::Server && n.rpc != leader)
+            .map(|n| n.name.clone())
+            .collect()
     }
 }

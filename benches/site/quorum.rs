@@ -6,7 +6,7 @@ use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::os::unix::fs::FileExt;
 use std::time::Instant;
 
-use causeway_testkit::harness::{Dir, SOON};
+use causeway_testkit::harness::{Dir, TEST_TIMEOUT};
 use causeway_testkit::table::median;
 
 const WRITES: usize = 1000;
@@ -70,7 +70,7 @@ fn lead(mut client: TcpStream, mut log: Log, mut followers: [TcpStream; 2], ackn
 pub fn latency() -> f64 {
     let dir = Dir::new("quorum");
     let acknowledged = &UdpSocket::bind(("127.0.0.1", 0)).unwrap();
-    acknowledged.set_read_timeout(Some(SOON)).unwrap();
+    acknowledged.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
     std::thread::scope(|scope| {
         let followers = ["one", "two"].map(|name| {
             let ((near, far), log) = (connection(), Log::create(&dir, name));

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use causeway_testkit::bare::Bare;
 use causeway_testkit::harness::http::Answer;
-use causeway_testkit::harness::{Part, wait};
+use causeway_testkit::harness::{NodeKind, wait};
 use causeway_testkit::table::{Table, quantile};
 use causeway_testkit::usage::{self, rss_kb as kb};
 use serde_json::json;
@@ -18,7 +18,7 @@ use crate::subject::Datacenter;
 const SINGLE_WAITER_ROW: &str = "14 memory of one who waits for a key of its own, at all servers";
 
 fn server_ports(datacenter: &Datacenter) -> Vec<u16> {
-    datacenter.nodes().iter().filter(|n| n.part == Part::Server).map(|n| n.http).collect()
+    datacenter.nodes().iter().filter(|n| n.role == NodeKind::Server).map(|n| n.http).collect()
 }
 
 /// Starts this number of blocking queries, distributed among these ports, each on its own connection. The tasks return the time and the
@@ -232,7 +232,7 @@ pub fn failure(table: &mut Table, consul: Option<&str>) {
         let kind = datacenter.kind();
         table.add("16 agent killed to the first observer", "s", false, kind, first.unwrap_or(last).as_secs_f64());
         table.add("16 agent killed to the last observer", "s", false, kind, last.as_secs_f64());
-        for node in datacenter.nodes().iter().filter(|n| n.child.is_some() && n.part == Part::Agent) {
+        for node in datacenter.nodes().iter().filter(|n| n.child.is_some() && n.role == NodeKind::Agent) {
             wait("one instance in DNS", Duration::from_secs(60), || {
                 let reply = node.dig("mortal.service.consul.", hickory_proto::rr::RecordType::SRV)?;
                 if reply.answers.len() == 1 { Ok(()) } else { Err(format!("{reply:?}")) }

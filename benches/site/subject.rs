@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use causeway_testkit::harness::{Dir, Federation, Node, Part, wait};
+use causeway_testkit::harness::{Dir, Federation, Node, NodeKind, wait};
 use serde_json::json;
 
 /// Timeout for starting all nodes.
@@ -19,7 +19,7 @@ impl Datacenter {
     pub fn causeway(name: &str, agents: usize) -> Self {
         let mut federation = Federation::prepare(name, 1, 3);
         for n in 2..=agents {
-            let node = Node::new(&format!("dc1-agent-{n}"), "dc1", Part::Agent, &federation.dir.0);
+            let node = Node::new(&format!("dc1-agent-{n}"), "dc1", NodeKind::Agent, &federation.dir.0);
             let mut config = federation.agent("dc1").config();
             node.set_identity(&mut config);
             node.write_config(&config);
@@ -33,13 +33,13 @@ impl Datacenter {
     pub fn consul(bin: &str, name: &str, agents: usize) -> Self {
         let dir = Dir::new(name);
         let mut nodes: Vec<Node> =
-            (1..=3).map(|n| Node::new(&format!("dc1-server-{n}"), "dc1", Part::Server, &dir.0)).collect();
-        nodes.push(Node::new("dc1-agent", "dc1", Part::Agent, &dir.0));
+            (1..=3).map(|n| Node::new(&format!("dc1-server-{n}"), "dc1", NodeKind::Server, &dir.0)).collect();
+        nodes.push(Node::new("dc1-agent", "dc1", NodeKind::Agent, &dir.0));
         for n in 2..=agents {
-            nodes.push(Node::new(&format!("dc1-agent-{n}"), "dc1", Part::Agent, &dir.0));
+            nodes.push(Node::new(&format!("dc1-agent-{n}"), "dc1", NodeKind::Agent, &dir.0));
         }
         let servers: Vec<String> =
-            nodes.iter().filter(|n| n.part == Part::Server).map(|n| format!("127.0.0.1:{}", n.serf)).collect();
+            nodes.iter().filter(|n| n.role == NodeKind::Server).map(|n| format!("127.0.0.1:{}", n.serf)).collect();
         for node in &nodes {
             let mut config = json!({
                 "node_name": node.name, "datacenter": "dc1", "data_dir": node.dir.join("data"), "bind_addr": "127.0.0.1",
@@ -47,7 +47,7 @@ impl Datacenter {
                 "enable_script_checks": true, "limits": {"http_max_conns_per_client": 19_000},
                 "ports": {"serf_lan": node.serf, "serf_wan": -1, "http": node.http, "dns": node.dns, "server": node.rpc, "grpc": -1},
             });
-            if node.part == Part::Server {
+            if node.role == NodeKind::Server {
                 config["server"] = json!(true);
                 config["bootstrap_expect"] = json!(3);
             }
@@ -117,11 +117,11 @@ impl Datacenter {
     /// A follower.
     pub fn follower(&self) -> &Node {
         let leader = self.leader().name.clone();
-        self.nodes().iter().find(|n| n.part == Part::Server && n.name != leader).unwrap()
+        self.nodes().iter().find(|n| n.role == NodeKind::Server && n.name != leader).unwrap()
     }
 
     /// The process IDs of the servers.
     pub fn server_pids(&self) -> Vec<u32> {
-        self.nodes().iter().filter(|n| n.part == Part::Server).map(Node::pid).collect()
+        self.nodes().iter().filter(|n| n.role == NodeKind::Server).map(Node::pid).collect()
     }
 }

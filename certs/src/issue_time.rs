@@ -12,7 +12,7 @@ use rustls_pki_types::{CertificateDer, UnixTime};
 use x509_parser::prelude::FromDer;
 use x509_parser::time::ASN1Time;
 
-use crate::verify::{datacenters_of, written};
+use crate::verify::{datacenters_of, format_time};
 
 /// `privateKeyUsagePeriod`.
 pub(crate) const OID: [u64; 4] = [2, 5, 29, 16];
@@ -69,7 +69,7 @@ pub(crate) fn verify(
     if readmitted.is_empty() {
         return Ok(());
     }
-    let at = |seconds| written(UnixTime::since_unix_epoch(Duration::from_secs(seconds)));
+    let at = |seconds| format_time(UnixTime::since_unix_epoch(Duration::from_secs(seconds)));
     let issued = issued(certificate);
     for datacenter in datacenters_of(certificate, domain) {
         if let Some(since) = readmitted.get(&datacenter).filter(|since| issued < **since) {
@@ -81,7 +81,6 @@ pub(crate) fn verify(
 }
 
 /// Issue time for a certificate of a datacenter: at least `readmitted`, which another machine's clock set and may be in the future.
-// rename-later: after_readmission
-pub fn not_earlier(now: SystemTime, readmitted: Option<u64>) -> SystemTime {
+pub fn after_readmission(now: SystemTime, readmitted: Option<u64>) -> SystemTime {
     readmitted.map_or(now, |seconds| now.max(SystemTime::UNIX_EPOCH + Duration::from_secs(seconds)))
 }

@@ -58,8 +58,7 @@ pub fn rpc_server(material: &Arc<Material>, verify_incoming: bool) -> Arc<Server
 /// As [`rpc_server`], with a setting that may change. `sign`: agents may request certificates ([`SIGN_ALPN`]) without having one. TLS
 /// cannot require certificates for one protocol only, so the handshake then requires none, and the caller must enforce `client_auth` for other
 /// protocols before it reads anything.
-// rename-later: rpc_server_with
-pub fn rpc_server_by(material: &Arc<Material>, client_auth: &ClientAuth, sign: bool) -> Arc<ServerConfig> {
+pub fn rpc_server_with(material: &Arc<Material>, client_auth: &ClientAuth, sign: bool) -> Arc<ServerConfig> {
     let mandatory = if sign { ClientAuth::default() } else { client_auth.clone() };
     let builder = material.builders().server_13.clone();
     let mut config = server_config(material, Rule::Authority, mandatory, builder, RPC_ALPN);
@@ -70,8 +69,7 @@ pub fn rpc_server_by(material: &Arc<Material>, client_auth: &ClientAuth, sign: b
 }
 
 /// For an agent that requests its certificate: the peer must prove `expect`; no certificate is presented.
-// rename-later: signing_client
-pub fn sign_client(material: &Arc<Material>, expect: &Identity) -> Arc<ClientConfig> {
+pub fn signing_client(material: &Arc<Material>, expect: &Identity) -> Arc<ClientConfig> {
     let verifier = Arc::new(ServerVerifier { material: material.clone(), rule: Rule::Identity(expect.clone()) });
     let builder = material.builders().client_13.clone();
     let mut config = builder.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth();
@@ -99,12 +97,11 @@ pub fn wan_client(material: &Arc<Material>, expect_datacenter: Option<&str>) -> 
 /// For the HTTP interface (`ports.https`); also accepts TLS 1.2.
 pub fn https_server(material: &Arc<Material>, verify_incoming: bool) -> Arc<ServerConfig> {
     let rules = Https { builder: material.builders().server_12.clone(), prefer_server: false };
-    https_server_by(material, verify_incoming, &rules)
+    https_server_with(material, verify_incoming, &rules)
 }
 
 /// As [`https_server`], with configured versions and cipher suites.
-// rename-later: https_server_with
-pub fn https_server_by(material: &Arc<Material>, verify_incoming: bool, rules: &Https) -> Arc<ServerConfig> {
+pub fn https_server_with(material: &Arc<Material>, verify_incoming: bool, rules: &Https) -> Arc<ServerConfig> {
     let builder = rules.builder.clone();
     let mut config = server_config(material, Rule::Authority, verify_incoming.into(), builder, HTTPS_ALPN);
     config.alpn_protocols.insert(0, HTTP2_ALPN.to_vec());
@@ -145,8 +142,7 @@ pub struct Https {
 
 impl HttpsRules {
     /// Validates the settings, once for all connections. Fails if no supported cipher suite remains.
-    // rename-later: validate
-    pub fn settle(&self) -> Result<Https, LoadError> {
+    pub fn validate(&self) -> Result<Https, LoadError> {
         let mut provider = verify::provider();
         if !self.suites.is_empty() {
             let is_enabled =
@@ -167,8 +163,7 @@ pub struct UnknownCipherSuite(pub String);
 
 /// Parses a comma-separated list of Go's names of cipher suites. Returns the supported ones, and the names of Go's CBC suites, which are
 /// not supported.
-// rename-later: parse_cipher_suites
-pub fn suites(names: &str) -> Result<(Vec<CipherSuite>, Vec<String>), UnknownCipherSuite> {
+pub fn parse_cipher_suites(names: &str) -> Result<(Vec<CipherSuite>, Vec<String>), UnknownCipherSuite> {
     let mut found = Vec::new();
     let mut unsupported = Vec::new();
     for name in names.split(',').map(str::trim).filter(|name| !name.is_empty()) {

@@ -11,8 +11,7 @@ use rustls::{CertificateError, Error, OtherError};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
 /// Tolerance for the validity of certificates: datacenters whose clocks differ by half an hour must stay connected.
-// rename-later: CLOCK_SKEW_TOLERANCE
-pub const TOLERANCE: Duration = Duration::from_secs(3600);
+pub const CLOCK_SKEW_TOLERANCE: Duration = Duration::from_secs(3600);
 
 /// Methods of a rustls verifier that verify handshake signatures.
 macro_rules! signature_methods {
@@ -107,9 +106,11 @@ pub(crate) fn with_tolerance(now: UnixTime, verify: impl Fn(UnixTime) -> Result<
         Err(e) => e,
     };
     let seconds = match &first {
-        Error::InvalidCertificate(Expired | ExpiredContext { .. }) => now.as_secs().saturating_sub(TOLERANCE.as_secs()),
+        Error::InvalidCertificate(Expired | ExpiredContext { .. }) => {
+            now.as_secs().saturating_sub(CLOCK_SKEW_TOLERANCE.as_secs())
+        }
         Error::InvalidCertificate(NotValidYet | NotValidYetContext { .. }) => {
-            now.as_secs().saturating_add(TOLERANCE.as_secs())
+            now.as_secs().saturating_add(CLOCK_SKEW_TOLERANCE.as_secs())
         }
         _ => return Err(first),
     };
@@ -124,7 +125,7 @@ pub(crate) fn with_tolerance(now: UnixTime, verify: impl Fn(UnixTime) -> Result<
 #[error(
     "the certificate is {}valid {when}, and the clock of this machine says {now}; clocks may be {} minutes apart: set both machines' clocks (NTP), or have the certificate renewed",
     if *.early { "not yet " } else { "no longer " },
-    TOLERANCE.as_secs() / 60
+    CLOCK_SKEW_TOLERANCE.as_secs() / 60
 )]
 pub struct InvalidTime {
     /// Whether it is not valid yet; otherwise it has expired.
@@ -149,13 +150,13 @@ impl InvalidTime {
         use CertificateError::{Expired, ExpiredContext, NotValidYet, NotValidYetContext};
         let Error::InvalidCertificate(plain) = error else { return None };
         let (early, when) = match plain {
-            ExpiredContext { not_after, .. } => (false, format!("(it ended {})", written(*not_after))),
-            NotValidYetContext { not_before, .. } => (true, format!("(it begins {})", written(*not_before))),
+            ExpiredContext { not_after, .. } => (false, format!("(it ended {})", format_time(*not_after))),
+            NotValidYetContext { not_before, .. } => (true, format!("(it begins {})", format_time(*not_before))),
             Expired => (false, String::new()),
             NotValidYet => (true, String::new()),
             _ => return None,
         };
-        Some(Self { early, when, now: written(now), plain: plain.clone() })
+        Some(Self { early, when, now: format_time(now), plain: plain.clone() })
     }
 
     /// A time within the certificate's validity.
@@ -169,8 +170,7 @@ impl InvalidTime {
 }
 
 /// Formats a time for messages, in UTC.
-// rename-later: format_time
-pub fn written(time: UnixTime) -> String {
+pub fn format_time(time: UnixTime) -> String {
     let seconds = i64::try_from(time.as_secs()).unwrap_or(i64::MAX);
     x509_parser::time::ASN1Time::from_timestamp(seconds)
         .map_or_else(|_| format!("{seconds} s after 1970"), |t| t.to_string())

@@ -66,8 +66,8 @@ pub enum AclError {
 /// Identity of the recovery token, which may only administer this agent.
 fn recovery(node: &str) -> Arc<TokenIdentity> {
     let mut rules = Ruleset::default();
-    rules.put(Kind::Agent, false, node, Access::Write);
-    rules.put(Kind::Node, true, "", Access::Read);
+    rules.add_rule(Kind::Agent, false, node, Access::Write);
+    rules.add_rule(Kind::Node, true, "", Access::Read);
     let authorizer = Authorizer::new(&rules, DefaultPolicy::Deny);
     Arc::new(TokenIdentity { accessor: String::new(), local: true, authorizer })
 }

@@ -6,7 +6,7 @@ mod sender;
 
 use std::time::Duration;
 
-pub use sender::tell;
+pub use sender::send_updates;
 
 /// Rate limits of coordinate updates.
 #[derive(Debug, Clone, Copy, PartialEq)]

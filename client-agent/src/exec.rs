@@ -49,7 +49,7 @@ mod tests {
     fn keys_of_a_call() {
         let call = Call { prefix: "_rexec".into(), session: "s".into() };
         assert_eq!(
-            (call.job().as_str(), call.of_node("n1", "out/00000").as_str()),
+            (call.job_key().as_str(), call.node_key("n1", "out/00000").as_str()),
             ("_rexec/s/job", "_rexec/s/n1/out/00000")
         );
     }

@@ -21,8 +21,7 @@ pub use tracker::{ClientFailover, Failover, FailoverQuery, Guard, RemoteServices
 
 /// A datacenter as known to the gateways.
 #[derive(Debug, Clone, PartialEq, Eq)]
-// rename-later: KnownDatacenter
-pub struct Site {
+pub struct KnownDatacenter {
     /// Name.
     pub datacenter: std::sync::Arc<str>,
     /// Round trip time in microseconds; `None`: not measured.
@@ -34,6 +33,6 @@ pub struct Site {
 /// Whether an instance qualifies: it has all tags (in lower case) and no critical check; with `strict` all its checks pass.
 pub fn is_suitable(instance: &ServiceHealth, tags: &[String], strict: bool) -> bool {
     let healthy = instance.checks.iter().all(|c| c.status == "passing" || (!strict && c.status == "warning"));
-    let has = |tag: &String| instance.service.as_ref().is_some_and(|service| service_ports::answers_to(service, tag));
+    let has = |tag: &String| instance.service.as_ref().is_some_and(|service| service_ports::matches_tag(service, tag));
     healthy && tags.iter().all(has)
 }

@@ -18,8 +18,7 @@ use self::names::MetricNames;
 pub type RenderMetrics = Arc<dyn Fn() -> String + Send + Sync>;
 
 /// Length of an interval in seconds.
-// rename-later: INTERVAL_SECONDS
-pub const INTERVAL: u64 = 10;
+pub const INTERVAL_SECONDS: u64 = 10;
 
 /// Consul's names of our metrics, as in its JSON. In Prometheus' names, `_` replaces all other characters than letters and
 /// digits.
@@ -259,7 +258,7 @@ impl Measurement {
         SampleJson {
             name: self.name,
             count: self.count,
-            rate: self.sum / float(INTERVAL),
+            rate: self.sum / float(INTERVAL_SECONDS),
             sum: self.sum,
             min: self.min,
             max: self.max,
@@ -353,7 +352,7 @@ struct State {
 impl Metrics {
     /// `now`: seconds since 1970.
     pub fn new(render: RenderMetrics, naming: MetricNames, now: u64) -> Self {
-        let state = State { began: now - now % INTERVAL, before: MetricsSnapshot::default(), ended: None };
+        let state = State { began: now - now % INTERVAL_SECONDS, before: MetricsSnapshot::default(), ended: None };
         Self { render, naming: ArcSwap::from_pointee(naming), state: Mutex::new(state), followers: Mutex::default() }
     }
 
@@ -374,7 +373,7 @@ impl Metrics {
         let began = state.began;
         state.ended = Some((all.clone(), began));
         state.before = reading;
-        state.began = now - now % INTERVAL;
+        state.began = now - now % INTERVAL_SECONDS;
         drop(state);
         self.notify_followers(&all, began);
         all

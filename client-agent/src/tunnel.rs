@@ -58,6 +58,6 @@ mod simulation;
 pub mod window;
 
 pub use runtime::{
-    Addressing, AdmissionParts, Counts, Gateways, GatewaysByName, ListenerStatus, LocalPorts, LocalServices, Parts,
-    Tunnel, RegisteredService, Services, TunnelServerParts, UnknownTarget, admitting,
+    Addressing, AdmissionParts, Counts, Gateways, GatewaysByName, ListenerStatus, LocalPorts, LocalServices,
+    RegisteredService, Tunnel, TunnelParts, TunnelServer, TunnelServerParts, UnknownTarget, admitting,
 };

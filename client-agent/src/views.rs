@@ -126,7 +126,7 @@ pub enum ViewError {
 impl ViewError {
     /// Maps the refusal of a call about this datacenter.
     fn of(dc: &str, status: &tonic::Status) -> Self {
-        match Reason::of(status) {
+        match Reason::from_status(status) {
             Reason::NoPath => Self::NoPath(dc.to_owned()),
             // Only our servers set this header. Without it, the code comes from the gRPC library: a broken connection to a
             // server, which may recover.

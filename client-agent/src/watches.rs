@@ -133,16 +133,17 @@ async fn follow(plan: Plan, send_request: SendRequest, handlers: Arc<HandlerCont
             Ok(answer) => answer,
             Err(_) => Err("no answer in time".to_owned()),
         };
-        let data = answer.and_then(|a| Ok((a.index, plan.watch.data(a.status, &a.body).map_err(|error| error.to_string())?)));
+        let data =
+            answer.and_then(|a| Ok((a.index, plan.watch.data(a.status, &a.body).map_err(|error| error.to_string())?)));
         match data {
             Err(error) => {
-                let wait = progress.failed();
+                let wait = progress.on_failure();
                 tracing::error!(kind = ?plan.watch.kind, retry = ?wait, error, "watch errored");
                 sleep(wait).await;
             }
             Ok((index, data)) => {
                 // Without an index the server cannot wait for a change, so the next query follows soon.
-                match progress.answered(&plan.watch, index.max(1), data) {
+                match progress.on_response(&plan.watch, index.max(1), data) {
                     Some(data) => handlers.handle(&plan, index, &data).await,
                     None if index <= before => sleep(MIN_QUERY_INTERVAL.saturating_sub(began.elapsed())).await,
                     None => {}

@@ -30,8 +30,8 @@ pub const KNOWN: u32 = 4;
 /// level, and until then servers can go back to release 0.2.0.
 pub const FEDERATION_TABLE: u32 = 4;
 
-pub use causeway_proto::access::grants_more;
-pub use causeway_proto::member::TEMPLATED;
+pub use causeway_proto::access::needs_feature_level_3;
+pub use causeway_proto::member::TEMPLATED_POLICIES_LEVEL;
 
 /// The level that each server supports, by Raft ID, from gossip.
 pub type Levels = Arc<arc_swap::ArcSwap<HashMap<u64, u32>>>;
@@ -47,9 +47,9 @@ pub fn needed(command: &Command) -> u32 {
         Some(Kind::FeatureLevel(raise)) => raise.level.max(2),
         // The restored state may have a higher level than this datacenter.
         Some(Kind::Restore(chunk)) if chunk.offset == 0 => of_snapshot(&chunk.bytes),
-        Some(Kind::Register(request)) if registration::says_more(request) => registration::LEVEL,
-        Some(Kind::Txn(txn)) if registration::registers_more(txn) => registration::LEVEL,
-        Some(Kind::Acl(change)) if change.set.iter().any(grants_more) => 3,
+        Some(Kind::Register(request)) if registration::needs_feature_level_3(request) => registration::FEATURE_LEVEL,
+        Some(Kind::Txn(txn)) if registration::txn_needs_feature_level_3(txn) => registration::FEATURE_LEVEL,
+        Some(Kind::Acl(change)) if change.set.iter().any(needs_feature_level_3) => 3,
         Some(Kind::Acl(change)) if change.set.iter().any(is_derived) => 2,
         Some(
             Kind::Register(_)
@@ -216,7 +216,10 @@ mod tests {
         let request =
             RegisterRequest { node: Some(node), service: None, checks: vec![check(true)], skip_node_update: false };
         let level = |request| needed(&Command { call: None, command: Some(Kind::Register(request)) });
-        assert_eq!([registration::as_first(&request).map(level), Some(level(request))], [Some(FIRST), Some(3)]);
+        assert_eq!(
+            [registration::without_level_3_fields(&request).map(level), Some(level(request))],
+            [Some(FIRST), Some(3)]
+        );
         assert_eq!([set(rule("service")), set(rule("policy"))], [FIRST, 3]);
 
         let token = Token { templated_policies: vec![TemplatedPolicy::default()], ..Token::default() };

@@ -25,7 +25,7 @@ pub(crate) fn may_try_another(reason: Reason, repeat: bool) -> bool {
     match reason {
         // The call was not forwarded.
         Reason::NoPath => true,
-        Reason::Unreachable | Reason::Doubtful => repeat,
+        Reason::Unreachable | Reason::OutcomeUnknown => repeat,
         _ => false,
     }
 }
@@ -34,7 +34,7 @@ pub(crate) fn may_try_another(reason: Reason, repeat: bool) -> bool {
 /// that one of them knows exists.
 pub(crate) fn priority(reason: Reason) -> u8 {
     match reason {
-        Reason::Doubtful => 2,
+        Reason::OutcomeUnknown => 2,
         Reason::NoPath => 0,
         _ => 1,
     }
@@ -55,13 +55,13 @@ mod tests {
         for (reason, once, repeat) in [
             (Reason::NoPath, true, true),
             (Reason::Unreachable, false, true),
-            (Reason::Doubtful, false, true),
+            (Reason::OutcomeUnknown, false, true),
             (Reason::Denied, false, false),
             (Reason::Overloaded, false, false),
         ] {
             assert_eq!((may_try_another(reason, false), may_try_another(reason, true)), (once, repeat), "{reason:?}");
         }
-        assert!(priority(Reason::Doubtful) > priority(Reason::Unreachable));
+        assert!(priority(Reason::OutcomeUnknown) > priority(Reason::Unreachable));
         assert!(priority(Reason::Unreachable) > priority(Reason::NoPath));
     }
 }

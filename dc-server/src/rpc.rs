@@ -31,15 +31,15 @@ use std::time::Duration;
 
 use causeway_proto::acl::acl_server::AclServer;
 use causeway_proto::catalog::catalog_server::CatalogServer;
-use causeway_proto::channel::MAX_MESSAGE;
+use causeway_proto::channel::MAX_MESSAGE_BYTES;
 use causeway_proto::command::{self, Outcome};
 use causeway_proto::config::config_server::ConfigServer;
 use causeway_proto::config::{ApplyReply as ConfigReply, ApplyRequest as ConfigRequest};
 use causeway_proto::coordinate::coordinates_server::CoordinatesServer;
-use causeway_proto::coordinate::{NodeCoordinate, Site};
+use causeway_proto::coordinate::{Datacenter, NodeCoordinate};
 use causeway_proto::health::health_server::HealthServer;
 use causeway_proto::kv::kv_server::KvServer;
-use causeway_proto::meta::{ResponseMeta, IdempotencyKey, Meta, grpc_timeout};
+use causeway_proto::meta::{IdempotencyKey, Meta, ResponseMeta, grpc_timeout};
 use causeway_proto::operator::operator_server::OperatorServer;
 use causeway_proto::operator::{Autopilot, HealthReply, RemovePeerRequest};
 use causeway_proto::query::queries_server::QueriesServer;
@@ -97,7 +97,7 @@ pub trait Log: Send + Sync + 'static {
     /// The other datacenters by distance, reachable ones first; `None`: there are gateways, but none responds.
     fn others(&self) -> impl Future<Output = Option<Vec<String>>> + Send;
     /// Network coordinates of the datacenters and their servers.
-    fn datacenter_coordinates(&self) -> impl Future<Output = Vec<Site>> + Send {
+    fn datacenter_coordinates(&self) -> impl Future<Output = Vec<Datacenter>> + Send {
         async { Vec::new() }
     }
     /// Queues a node's coordinate for the leader's next batch.
@@ -273,7 +273,7 @@ impl<L: Log> Handlers<L> {
         let outcome = self.log.propose(command::Command { call, command: Some(command) }).await?;
         match outcome.error.as_str() {
             "" => Ok(outcome),
-            _ if outcome.unknown => Err(Reason::Doubtful.status(outcome.error)),
+            _ if outcome.unknown => Err(Reason::OutcomeUnknown.status(outcome.error)),
             _ => Err(Reason::Refused.status(outcome.error)),
         }
     }
@@ -289,7 +289,7 @@ impl<L: Log> Handlers<L> {
 
 /// A write's idempotency key and digest.
 fn call_id<Q>(request: &Request<Q>) -> Option<KeyedWrite> {
-    let IdempotencyKey { id, age } = IdempotencyKey::of(request.metadata().as_ref())?;
+    let IdempotencyKey { id, age } = IdempotencyKey::from_headers(request.metadata().as_ref())?;
     Some(KeyedWrite { id, age, digest: request.extensions().get().copied() })
 }
 
@@ -321,7 +321,9 @@ pub fn services<L: Log>(handlers: Arc<Handlers<L>>) -> Services {
     let service = Service(handlers);
     macro_rules! limited {
         ($server:ident) => {
-            $server::new(service.clone()).max_decoding_message_size(MAX_MESSAGE).max_encoding_message_size(MAX_MESSAGE)
+            $server::new(service.clone())
+                .max_decoding_message_size(MAX_MESSAGE_BYTES)
+                .max_encoding_message_size(MAX_MESSAGE_BYTES)
         };
     }
     Services::default()

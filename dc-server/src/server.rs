@@ -133,7 +133,7 @@ impl Server {
 
         let hook = {
             let timers = timers.clone();
-            Arc::new(move |events| timers.note(events))
+            Arc::new(move |events| timers.apply_events(events))
         };
         let consensus = Arc::new(Consensus::open(settings, store.clone(), channels, addresses.clone(), hook).await?);
         let primary = config.primary_datacenter.filter(|dc| *dc != config.datacenter);

@@ -66,8 +66,7 @@ pub fn compile<'a>(
 }
 
 /// Whether an item grants something that earlier releases do not support, and would drop.
-// rename-later: needs_feature_level_3
-pub fn grants_more(item: &Item) -> bool {
+pub fn needs_feature_level_3(item: &Item) -> bool {
     match &item.item {
         Some(item::Item::BindingRule(rule)) => matches!(rule.bind_type.as_str(), "policy" | "templated-policy"),
         Some(item::Item::AuthMethod(method)) => !method.token_name_format.is_empty() || method.r#type == "kubernetes",

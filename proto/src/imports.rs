@@ -4,16 +4,14 @@
 use crate::config::Imports;
 
 /// Whether a datacenter may answer for a service. `None`: no rules are configured, and all may.
-// rename-later: is_imported
-pub fn takes(imports: Option<&Imports>, datacenter: &str, service: &str) -> bool {
+pub fn is_imported(imports: Option<&Imports>, datacenter: &str, service: &str) -> bool {
     let Some(imports) = imports else { return true };
     let from = |from: &str| from == "*" || from.eq_ignore_ascii_case(datacenter);
-    imports.rules.iter().any(|rule| from(&rule.from) && names(&rule.services, service))
+    imports.rules.iter().any(|rule| from(&rule.from) && matches_any(&rule.services, service))
 }
 
 /// Whether a service matches a name, or a prefix that ends in `*`. Case-insensitive.
-// rename-later: matches_any
-pub fn names(patterns: &[String], service: &str) -> bool {
+pub fn matches_any(patterns: &[String], service: &str) -> bool {
     let service = service.to_lowercase();
     patterns
         .iter()
@@ -33,9 +31,9 @@ mod tests {
             services: services.iter().map(|name| (*name).to_owned()).collect(),
         };
         let imports = Imports { rules: vec![rule("dc2", &["*"]), rule("*", &["Geo-*", "time"])] };
-        let of = |dc, service| takes(Some(&imports), dc, service);
+        let of = |dc, service| is_imported(Some(&imports), dc, service);
         assert!(of("dc2", "shop") && of("DC2", "shop") && of("dc3", "geo-eu") && of("dc3", "TIME"));
         assert!(!of("dc3", "shop") && !of("dc3", "times") && !of("dc3", "geo"));
-        assert!(takes(None, "dc3", "shop") && !takes(Some(&Imports::default()), "dc2", "shop"));
+        assert!(is_imported(None, "dc3", "shop") && !is_imported(Some(&Imports::default()), "dc2", "shop"));
     }
 }

@@ -48,8 +48,7 @@ pub struct JobStatus {
     /// Unique name.
     pub name: &'static str,
     /// What it does.
-    // rename-later: description
-    pub about: &'static str,
+    pub description: &'static str,
     /// `running`: it works or waits for work; `idle`: it is not started, as a leader's job on a follower.
     pub state: &'static str,
     /// Successful runs.
@@ -63,8 +62,7 @@ pub struct JobStatus {
     /// Current queue length.
     pub queue: u64,
     /// Maximum queue length; 0: no queue.
-    // rename-later: max_queue_len
-    pub bound: u64,
+    pub max_queue_len: u64,
 }
 
 /// Returns the job of this name, registering it if needed. `about` says what it does, `bound` is the maximum queue length (0: no queue).
@@ -99,14 +97,14 @@ impl JobState {
         let ago = |at: Instant| now.saturating_duration_since(at);
         JobStatus {
             name: self.name,
-            about: self.about,
+            description: self.about,
             state: if self.runners.load(Ordering::Relaxed) > 0 { "running" } else { "idle" },
             runs: history.runs,
             failures: history.failures,
             last_run: history.last_run.map(ago),
             last_error: history.last_error.as_ref().map(|(at, reason)| (ago(*at), reason.clone())),
             queue: self.queue.load(Ordering::Relaxed),
-            bound: self.bound,
+            max_queue_len: self.bound,
         }
     }
 }
@@ -120,31 +118,27 @@ impl Job {
     }
 
     /// Runs `work` and marks the job as running meanwhile.
-    // rename-later: run
-    pub async fn during<F: Future>(&self, work: F) -> F::Output {
+    pub async fn run<F: Future>(&self, work: F) -> F::Output {
         let _guard = self.begin();
         work.await
     }
 
     /// Records a successful run.
-    // rename-later: record_success
-    pub fn ran(&self, now: Instant) {
+    pub fn record_success(&self, now: Instant) {
         let mut history = self.0.history.lock();
         history.runs = history.runs.saturating_add(1);
         history.last_run = Some(now);
     }
 
     /// Records a failed run. `reason` must hold no secret.
-    // rename-later: record_failure
-    pub fn failed(&self, now: Instant, reason: &str) {
+    pub fn record_failure(&self, now: Instant, reason: &str) {
         let mut history = self.0.history.lock();
         history.failures = history.failures.saturating_add(1);
         history.last_error = Some((now, reason.chars().take(MAX_ERROR_CHARS).collect()));
     }
 
     /// Records the queue length.
-    // rename-later: set_queue_len
-    pub fn queued(&self, len: u64) {
+    pub fn set_queue_len(&self, len: u64) {
         self.0.queue.store(len, Ordering::Relaxed);
     }
 }
@@ -171,20 +165,20 @@ mod tests {
         let one = job("test-past", "tested", 7);
         let new = JobStatus {
             name: "test-past",
-            about: "tested",
+            description: "tested",
             state: "idle",
             runs: 0,
             failures: 0,
             last_run: None,
             last_error: None,
             queue: 0,
-            bound: 7,
+            max_queue_len: 7,
         };
         assert_eq!(status_of("test-past", began), new);
         let guard = one.begin();
-        one.ran(began);
-        one.failed(began + second, &"x".repeat(2 * MAX_ERROR_CHARS));
-        one.queued(3);
+        one.record_success(began);
+        one.record_failure(began + second, &"x".repeat(2 * MAX_ERROR_CHARS));
+        one.set_queue_len(3);
         let now = status_of("test-past", began + 3 * second);
         let error = Some((2 * second, "x".repeat(MAX_ERROR_CHARS)));
         let expected = JobStatus {

@@ -29,7 +29,6 @@ pub const WITHOUT_EFFECT: &[&str] = &[
 ];
 
 /// Whether Consul has such a kind.
-// rename-later: is_known
-pub fn known(kind: &str) -> bool {
+pub fn is_known(kind: &str) -> bool {
     kind == SERVICE_RESOLVER || WITHOUT_EFFECT.contains(&kind)
 }

@@ -173,12 +173,10 @@ pub type Members = Arc<Vec<Member>>;
 const DERIVED_TOKENS_LEVEL: u32 = 2;
 
 /// First feature level that stores everything that [`crate::access::needs_feature_level_3`] recognises.
-// rename-later: TEMPLATED_POLICIES_LEVEL
-pub const TEMPLATED: u32 = 3;
+pub const TEMPLATED_POLICIES_LEVEL: u32 = 3;
 
 /// Returns a live server without support for a feature level: as the leader it would silently drop new fields.
-// rename-later: server_below_level
-pub fn earlier(members: &[Member], needed: u32) -> Option<&Member> {
+pub fn server_below_level(members: &[Member], needed: u32) -> Option<&Member> {
     members.iter().find(|m| m.is_server() && m.is_alive() && !supports_level(m, needed))
 }
 
@@ -188,14 +186,12 @@ fn supports_level(server: &Member, needed: u32) -> bool {
 
 /// Whether all servers of the datacenter support a feature level, including failed ones, which may return unchanged. `false` while no
 /// server is known.
-// rename-later: servers_support_level
-pub fn know_level(members: &[Member], needed: u32) -> bool {
+pub fn servers_support_level(members: &[Member], needed: u32) -> bool {
     let mut servers = members.iter().filter(|m| m.is_server() && m.status != MemberStatus::Left).peekable();
     servers.peek().is_some() && servers.all(|server| supports_level(server, needed))
 }
 
 /// Whether all servers of the datacenter accept derived tokens; see [`servers_support_level`].
-// rename-later: servers_accept_derived_tokens
-pub fn take_derived(members: &[Member]) -> bool {
-    know_level(members, DERIVED_TOKENS_LEVEL)
+pub fn servers_accept_derived_tokens(members: &[Member]) -> bool {
+    servers_support_level(members, DERIVED_TOKENS_LEVEL)
 }

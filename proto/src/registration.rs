@@ -4,20 +4,17 @@ use crate::catalog::{Check, Node, RegisterRequest, Service};
 use crate::txn::{Op, TxnRequest, op};
 
 /// First feature level that stores all fields of a registration.
-// rename-later: FEATURE_LEVEL
-pub const LEVEL: u32 = 3;
+pub const FEATURE_LEVEL: u32 = 3;
 
 /// Whether servers below [`FEATURE_LEVEL`] would drop some of its fields.
-// rename-later: needs_feature_level_3
-pub fn says_more(request: &RegisterRequest) -> bool {
+pub fn needs_feature_level_3(request: &RegisterRequest) -> bool {
     request.node.iter().any(node_needs_level_3)
         || request.service.iter().any(service_needs_level_3)
         || request.checks.iter().any(check_needs_level_3)
 }
 
 /// [`needs_feature_level_3`] for a transaction.
-// rename-later: txn_needs_feature_level_3
-pub fn registers_more(request: &TxnRequest) -> bool {
+pub fn txn_needs_feature_level_3(request: &TxnRequest) -> bool {
     request.ops.iter().any(|Op { op }| match op {
         Some(op::Op::Node(op)) => op.node.iter().any(node_needs_level_3),
         Some(op::Op::Service(op)) => op.service.iter().any(service_needs_level_3),
@@ -27,9 +24,8 @@ pub fn registers_more(request: &TxnRequest) -> bool {
 }
 
 /// The registration without fields that are new since release 0.1.0; `None`: it has none.
-// rename-later: without_level_3_fields
-pub fn as_first(request: &RegisterRequest) -> Option<RegisterRequest> {
-    if !says_more(request) {
+pub fn without_level_3_fields(request: &RegisterRequest) -> Option<RegisterRequest> {
+    if !needs_feature_level_3(request) {
         return None;
     }
     let mut reduced = request.clone();
@@ -40,9 +36,8 @@ pub fn as_first(request: &RegisterRequest) -> Option<RegisterRequest> {
 }
 
 /// [`without_level_3_fields`] for a transaction.
-// rename-later: txn_without_level_3_fields
-pub fn registers_as_first(request: &TxnRequest) -> Option<TxnRequest> {
-    if !registers_more(request) {
+pub fn txn_without_level_3_fields(request: &TxnRequest) -> Option<TxnRequest> {
+    if !txn_needs_feature_level_3(request) {
         return None;
     }
     let mut reduced = request.clone();
@@ -111,7 +106,7 @@ mod tests {
             }],
             ..RegisterRequest::default()
         };
-        assert_eq!(as_first(&plain), None);
+        assert_eq!(without_level_3_fields(&plain), None);
         let changes: [Change; 4] = [
             |r, at| r.node.as_mut().unwrap().locality = at,
             |r, at| r.service.as_mut().unwrap().locality = at,
@@ -121,14 +116,14 @@ mod tests {
         for change in changes {
             let mut more = plain.clone();
             change(&mut more, here());
-            assert_eq!(as_first(&more), Some(plain.clone()), "{more:?}");
+            assert_eq!(without_level_3_fields(&more), Some(plain.clone()), "{more:?}");
         }
         let txn = |service| {
             let op = ServiceOp { verb: "set".into(), node: "n".into(), service: Some(service) };
             TxnRequest { ops: vec![Op { op: Some(op::Op::Service(op)) }] }
         };
-        assert_eq!(registers_as_first(&txn(Service::default())), None);
+        assert_eq!(txn_without_level_3_fields(&txn(Service::default())), None);
         let more = txn(Service { locality: here(), ..Service::default() });
-        assert_eq!(registers_as_first(&more), Some(txn(Service::default())));
+        assert_eq!(txn_without_level_3_fields(&more), Some(txn(Service::default())));
     }
 }

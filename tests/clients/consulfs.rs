@@ -5,7 +5,7 @@ use std::io::Write;
 use std::path::Path;
 use std::process::Command;
 
-use causeway_testkit::harness::{SOON, wait};
+use causeway_testkit::harness::{TEST_TIMEOUT, wait};
 use causeway_testkit::subject::Subject;
 
 use crate::tools::{Daemon, missing, need, output};
@@ -48,7 +48,7 @@ fn keys_are_files() {
     command.args(["-timeout", "10s", &format!("127.0.0.1:{}", agent.http)]).arg(&point);
     let running = Daemon::start(command, &dir.join("consulfs.log"));
     let mount = Mount { point: &point, fusermount: &fusermount };
-    wait("the mount", SOON, || match fs::read_to_string("/proc/mounts") {
+    wait("the mount", TEST_TIMEOUT, || match fs::read_to_string("/proc/mounts") {
         Ok(mounts) if mounts.lines().any(|line| line.contains(&*point.to_string_lossy())) => Ok(()),
         _ => Err(running.log()),
     });
@@ -56,7 +56,7 @@ fn keys_are_files() {
     assert_eq!(names(&point), ["app"]);
     assert_eq!(fs::read_to_string(point.join("app/config")).unwrap(), "of the API");
     assert_eq!(agent.put("/v1/kv/app/config", "changed").code, 200);
-    wait("the change", SOON, || match fs::read_to_string(point.join("app/config")) {
+    wait("the change", TEST_TIMEOUT, || match fs::read_to_string(point.join("app/config")) {
         Ok(text) if text == "changed" => Ok(()),
         other => Err(format!("{other:?}")),
     });

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use causeway_testkit::harness::{Dir, Node, Part, SOON, causeway, free_port, wait};
+use causeway_testkit::harness::{Dir, Node, NodeKind, TEST_TIMEOUT, causeway, free_port, wait};
 use serde_json::{Value, json};
 
 use crate::tools::{Daemon, need, output};
@@ -61,7 +61,7 @@ fn config(node: &Node, certs: &Path, address: &str) -> Value {
 fn stage(name: &str) -> Stage {
     let dir = Dir::new(name);
     let certs = certify(&dir, "127.0.0.1");
-    let mut node = Node::new("one", "dc1", Part::Server, &dir.0);
+    let mut node = Node::new("one", "dc1", NodeKind::Server, &dir.0);
     let tls = free_port();
     let https = free_port();
     let mut config = config(&node, &certs, "127.0.0.1");
@@ -72,7 +72,7 @@ fn stage(name: &str) -> Stage {
     });
     node.write_config(&config);
     node.start();
-    wait("the service", SOON, || {
+    wait("the service", TEST_TIMEOUT, || {
         let found = node.dig("web.service.consul.", hickory_proto::rr::RecordType::A)?;
         if found.answers.len() == 1 { Ok(()) } else { Err(format!("{found:?}")) }
     });
@@ -144,7 +144,7 @@ fn unbound_finds_names_label_by_label() {
     );
     let (running, port) = unbound(&program, &s.dir.0.join("unbound"), &part);
     for name in ["web.service.consul", "web.service.dc1.consul", "one.node.dc1.consul", "_web._tcp.service.consul"] {
-        wait(name, SOON, || match addresses(&kdig, port, name) {
+        wait(name, TEST_TIMEOUT, || match addresses(&kdig, port, name) {
             text if text == "127.0.0.1\n" => Ok(()),
             text => Err(format!("{text}\n{}", running.log())),
         });

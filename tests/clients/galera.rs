@@ -86,7 +86,7 @@ impl Datacenter {
         command.arg(format!("--defaults-file={}", self.dir.join("my.cnf").display()));
         command.args(first.then_some("--wsrep-new-cluster"));
         let log = self.dir.join("mariadbd.log");
-        self.database = Some(self.walled.site.within(|| Daemon::start(command, &log)));
+        self.database = Some(self.walled.datacenter.within(|| Daemon::start(command, &log)));
     }
 
     /// Runs a statement with `mariadb`, at a host name or at the own node.
@@ -98,7 +98,7 @@ impl Datacenter {
             None => command.arg("-S").arg(self.socket()),
         };
         command.args(["-e", statement]).stdin(Stdio::null());
-        let Output { status, stdout, stderr } = self.walled.site.within(|| command.output()).unwrap();
+        let Output { status, stdout, stderr } = self.walled.datacenter.within(|| command.output()).unwrap();
         let output = String::from_utf8_lossy(&stdout).trim().to_owned();
         if status.success() { Ok(output) } else { Err(format!("{output} {}", String::from_utf8_lossy(&stderr).trim())) }
     }
@@ -110,7 +110,7 @@ impl World {
     }
 
     fn get(&self, number: usize, path: &str) -> Result<Value, String> {
-        self.datacenters[number - 1].walled.site.within(|| self.agent(number).get(path)).ok()?.json()
+        self.datacenters[number - 1].walled.datacenter.within(|| self.agent(number).get(path)).ok()?.json()
     }
 
     fn sql(&self, number: usize, statement: &str) -> Result<String, String> {
@@ -184,13 +184,13 @@ fn prepare([mariadbd, client, install, named]: [PathBuf; 4]) -> World {
         let dir = federation.dir.0.join(format!("site{number}"));
         fs::create_dir_all(&dir).unwrap();
         let dns = federation.node(&format!("dc{number}-server-1")).dns;
-        let bind = bind(&walled.site, &dir, dns, &named);
+        let bind = bind(&walled.datacenter, &dir, dns, &named);
         datacenters.push(Datacenter { database: None, _bind: bind, walled, dir, number });
     }
 
     for node in &mut federation.nodes {
         let machine = &datacenters[usize::from(node.dc.as_bytes()[2] - b'1')];
-        machine.walled.site.within(|| node.start());
+        machine.walled.datacenter.within(|| node.start());
     }
     let mut install = Command::new(install);
     let data = datacenters[0].dir.join("data");
@@ -265,7 +265,7 @@ fn galera_runs_over_three_datacenters() {
         }
         let machine = &world.datacenters[number - 1];
         let enabled =
-            machine.walled.site.within(|| Command::new(causeway()).args(["reach", "enable"]).status()).unwrap();
+            machine.walled.datacenter.within(|| Command::new(causeway()).args(["reach", "enable"]).status()).unwrap();
         assert!(enabled.success());
         configure(machine, &provider);
         // Exit code 1 would be a warning, with which the service is still returned.
@@ -276,12 +276,14 @@ fn galera_runs_over_three_datacenters() {
         );
         let service = json!({"Name": "galeradb", "Port": 3306,
             "Check": {"Args": ["sh", "-c", ready], "Interval": "1s", "Timeout": "5s"}});
-        let registered =
-            machine.walled.site.within(|| world.agent(number).put("/v1/agent/service/register", &service.to_string()));
+        let registered = machine
+            .walled
+            .datacenter
+            .within(|| world.agent(number).put("/v1/agent/service/register", &service.to_string()));
         registered.ok().unwrap();
         // If the own database fails, the nearest other one answers.
         let resolver = json!({"Kind": "service-resolver", "Name": "galeradb", "Failover": {"*": {"Nearest": true}}});
-        let written = machine.walled.site.within(|| world.agent(number).put("/v1/config", &resolver.to_string()));
+        let written = machine.walled.datacenter.within(|| world.agent(number).put("/v1/config", &resolver.to_string()));
         written.ok().unwrap();
     }
 
@@ -290,7 +292,7 @@ fn galera_runs_over_three_datacenters() {
         for other in (1..=DATACENTER_COUNT).filter(|other| *other != number) {
             wait(&format!("dc{number} to reach the node of dc{other}"), START_TIMEOUT, || {
                 let query = || world.agent(number).dig(&format!("{}.", name(other)), RecordType::A);
-                match world.datacenters[number - 1].walled.site.within(query)?.answers.as_slice() {
+                match world.datacenters[number - 1].walled.datacenter.within(query)?.answers.as_slice() {
                     [RData::A(a)] if a.0.is_loopback() => Ok(()),
                     found => Err(format!("{found:?}")),
                 }

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use causeway_testkit::harness::{Node, SOON, free_port, http, wait};
+use causeway_testkit::harness::{Node, TEST_TIMEOUT, free_port, http, wait};
 use causeway_testkit::subject::Subject;
 use serde_json::json;
 
@@ -36,7 +36,7 @@ fn backend(address: &str) -> u16 {
 /// Address and state (`UP`, `DOWN`, `MAINT`) of each server of the backend.
 fn servers(socket: &Path) -> Result<BTreeMap<String, String>, String> {
     let mut stream = UnixStream::connect(socket).map_err(|e| e.to_string())?;
-    stream.set_read_timeout(Some(SOON)).map_err(|e| e.to_string())?;
+    stream.set_read_timeout(Some(TEST_TIMEOUT)).map_err(|e| e.to_string())?;
     stream.write_all(b"show stat web 4 -1\n").map_err(|e| e.to_string())?;
     let mut text = String::new();
     stream.read_to_string(&mut text).map_err(|e| e.to_string())?;
@@ -54,7 +54,7 @@ fn servers(socket: &Path) -> Result<BTreeMap<String, String>, String> {
 
 /// Waits until exactly these servers are up.
 fn become_up(socket: &Path, what: &str, expected: &[String]) {
-    wait(what, SOON, || {
+    wait(what, TEST_TIMEOUT, || {
         let all = servers(socket)?;
         let up: Vec<&String> = all.iter().filter(|(_, s)| s.starts_with("UP")).map(|(address, _)| address).collect();
         if up.len() == expected.len() && expected.iter().all(|w| up.contains(&w)) {
@@ -124,7 +124,7 @@ backend web
 
     become_up(&socket, "both instances", &[shown(0), shown(1)]);
     let answers = |n: usize| -> Vec<String> { (0..n).map(|_| http::request(front, "GET", "/", b"").text()).collect() };
-    wait("answers of both", SOON, || {
+    wait("answers of both", TEST_TIMEOUT, || {
         let got = answers(4);
         if (0..2).all(|i| got.contains(&backends[i].1.to_string())) { Ok(()) } else { Err(format!("{got:?}")) }
     });
@@ -136,7 +136,7 @@ backend web
     // HAProxy removes an instance that fails its check, and sends it no requests.
     assert_eq!(agent.put("/v1/agent/check/fail/shop-0", "").code, 200);
     become_up(&socket, "the failed one is out", &[shown(1), shown(2)]);
-    wait("it is shown as out", SOON, || {
+    wait("it is shown as out", TEST_TIMEOUT, || {
         let all = servers(&socket)?;
         match all.get(&shown(0)) {
             Some(state) if state.starts_with("UP") => Err(format!("{all:?}")),

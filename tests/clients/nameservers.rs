@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use causeway_testkit::harness::{Node, SOON, free_port, wait};
+use causeway_testkit::harness::{Node, TEST_TIMEOUT, free_port, wait};
 use causeway_testkit::subject::Subject;
 use serde_json::{Value, json};
 
@@ -71,7 +71,7 @@ fn services(subject: &Subject) {
         let address = format!("10.6.1.{i}");
         register(agent, &json!({"Name": "many", "ID": format!("many-{i}"), "Address": address, "Port": 9000}));
     }
-    wait("all in the catalog", SOON, || {
+    wait("all in the catalog", TEST_TIMEOUT, || {
         let found = agent.get("/v1/catalog/service/many?consistent").json()?;
         let n = found.as_array().map_or(0, Vec::len);
         if n == LARGE_SERVICE_INSTANCES { Ok(()) } else { Err(format!("{n} of {LARGE_SERVICE_INSTANCES}")) }
@@ -82,7 +82,7 @@ fn services(subject: &Subject) {
 fn the_zone(program: &Path, port: u16, subject: &Subject) {
     let agent = subject.node("agent");
     let query = |args: &[&str]| dig(program, port, args);
-    wait("the name server", SOON, || {
+    wait("the name server", TEST_TIMEOUT, || {
         let reply = query(&["web.service.consul", "A"]);
         if reply.answers == ["A 10.6.0.1", "A 10.6.0.2"] { Ok(()) } else { Err(format!("{reply:?}")) }
     });
@@ -112,7 +112,7 @@ fn the_zone(program: &Path, port: u16, subject: &Subject) {
 
     // A TTL of 0 is not cached: changes are visible at once.
     assert_eq!(agent.put("/v1/agent/check/fail/web-2", "").code, 200);
-    wait("the failed one is out", SOON, || {
+    wait("the failed one is out", TEST_TIMEOUT, || {
         let reply = query(&["web.service.consul", "A"]);
         if reply.answers == ["A 10.6.0.1"] { Ok(()) } else { Err(format!("{reply:?}")) }
     });
@@ -123,7 +123,7 @@ fn recursion(program: &Path, subject: &Subject, recursor: u16, large: bool) {
     let agent = subject.node("agent");
     assert!(!dig(program, agent.dns, &["host.example.test", "A"]).has("ra"), "nobody to ask yet");
     reconfigure(agent, "recursors", json!([format!("127.0.0.1:{recursor}")]));
-    wait("recursion", SOON, || {
+    wait("recursion", TEST_TIMEOUT, || {
         let reply = dig(program, agent.dns, &["host.example.test", "A"]);
         if reply.answers == ["A 192.0.2.7"] && reply.has("ra") { Ok(()) } else { Err(format!("{reply:?}")) }
     });
@@ -136,7 +136,7 @@ fn recursion(program: &Path, subject: &Subject, recursor: u16, large: bool) {
     }
     // A service whose address is a name is returned as a CNAME with the recursor's answer.
     register(agent, &json!({"Name": "outside", "Address": "host.example.test", "Port": 80}));
-    wait("the chain", SOON, || {
+    wait("the chain", TEST_TIMEOUT, || {
         let reply = dig(program, agent.dns, &["outside.service.consul", "A"]);
         let chain = ["A 192.0.2.7", "CNAME host.example.test."];
         if reply.answers == chain { Ok(()) } else { Err(format!("{reply:?}")) }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use causeway_testkit::harness::{Node, SOON, free_port, wait};
+use causeway_testkit::harness::{Node, TEST_TIMEOUT, free_port, wait};
 use causeway_testkit::subject::Subject;
 use hickory_proto::rr::RecordType;
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
@@ -133,7 +133,7 @@ fn leads(agent: &Node, what: &str, within: Duration, machine: &Machine<'_>) {
 
 /// Waits until DNS returns this machine alone for a role.
 fn role(agent: &Node, role: &str, expected: &Machine<'_>) {
-    wait(&format!("DNS: {} is {role}", expected.name), SOON, || {
+    wait(&format!("DNS: {} is {role}", expected.name), TEST_TIMEOUT, || {
         let ports = agent.dig(&format!("{role}.pgtest.service.consul."), RecordType::SRV)?.ports();
         if ports == [expected.postgres] { Ok(()) } else { Err(format!("{ports:?}")) }
     });
@@ -166,18 +166,18 @@ fn postgresql_fails_over() {
     let mut first = Machine::new("pg1", agent, &dir, &programs, user);
     let mut second = Machine::new("pg2", agent, &dir, &programs, user);
     first.start();
-    leads(agent, "the first leads", SOON, &first);
-    first.become_so("it takes writes", SOON, "select pg_is_in_recovery()", "f");
+    leads(agent, "the first leads", TEST_TIMEOUT, &first);
+    first.become_so("it takes writes", TEST_TIMEOUT, "select pg_is_in_recovery()", "f");
     second.start();
     first.become_so(
         "the second follows",
-        SOON,
+        TEST_TIMEOUT,
         "select count(*) from pg_stat_replication where state = 'streaming'",
         "1",
     );
     assert_eq!(first.sql("create table t (v int); insert into t values (1)"), "");
 
-    second.become_so("the row is copied", SOON, "select v from t", "1");
+    second.become_so("the row is copied", TEST_TIMEOUT, "select v from t", "1");
     role(agent, "master", &first);
     role(agent, "replica", &second);
     assert_eq!(leader(agent).as_deref(), Ok("pg1"), "the second one's trying changed nothing");
@@ -185,12 +185,12 @@ fn postgresql_fails_over() {
     // Patroni's TTL of 20 s is a session TTL of 10 s, which expires after one to two times that.
     let began = Instant::now();
     first.die();
-    leads(agent, "the second leads after the first's death", SOON, &second);
+    leads(agent, "the second leads after the first's death", TEST_TIMEOUT, &second);
     println!(
         "Patroni: key taken over {:.1} s after the leader's death (session of 10 s)",
         began.elapsed().as_secs_f32()
     );
-    second.become_so("it takes writes", SOON, "select pg_is_in_recovery()", "f");
+    second.become_so("it takes writes", TEST_TIMEOUT, "select pg_is_in_recovery()", "f");
     assert_eq!(second.sql("insert into t values (2)"), "");
     assert_eq!(second.sql("select string_agg(v::text, ',' order by v) from t"), "1,2");
 
@@ -200,17 +200,22 @@ fn postgresql_fails_over() {
     first.start();
     first.become_so(
         "it follows",
-        SOON,
+        TEST_TIMEOUT,
         "select string_agg(v::text, ',' order by v), pg_is_in_recovery() from t",
         "1,2|t",
     );
-    second.become_so("it streams", SOON, "select count(*) from pg_stat_replication where state = 'streaming'", "1");
+    second.become_so(
+        "it streams",
+        TEST_TIMEOUT,
+        "select count(*) from pg_stat_replication where state = 'streaming'",
+        "1",
+    );
     role(agent, "replica", &first);
     let began = Instant::now();
     second.patroni.as_ref().unwrap().terminate();
-    leads(agent, "the first leads again", SOON, &first);
+    leads(agent, "the first leads again", TEST_TIMEOUT, &first);
     println!("Patroni: key taken over {:.1} s after the leader's orderly end", began.elapsed().as_secs_f32());
-    first.become_so("it takes writes", SOON, "select pg_is_in_recovery()", "f");
+    first.become_so("it takes writes", TEST_TIMEOUT, "select pg_is_in_recovery()", "f");
     assert_eq!(first.sql("insert into t values (3)"), "");
     role(agent, "master", &first);
 }

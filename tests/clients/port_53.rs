@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use causeway_testkit::harness::{Dir, SOON, causeway, wait};
+use causeway_testkit::harness::{Dir, TEST_TIMEOUT, causeway, wait};
 use causeway_testkit::recursor;
 
 use crate::encrypted_dns::{PAGE, certificate_command};
@@ -160,7 +160,7 @@ fn resolvers_forward_as_the_page_says() {
     let agent = agent(&machine, &dir.0);
     let dig = |words: &str| DigOutput::of(machine.command("dig").args(["+tries=1", "+time=5"]).args(words.split(' ')));
     let hears = |query: &str, status: &str, answers: &[&str], log: &Daemon| {
-        wait(query, SOON, || match dig(query) {
+        wait(query, TEST_TIMEOUT, || match dig(query) {
             reply if reply.status == status && reply.answers == answers => Ok(()),
             reply => Err(format!("{reply:?}\n{}", log.log())),
         });
@@ -169,7 +169,7 @@ fn resolvers_forward_as_the_page_says() {
 
     for resolver in &RESOLVERS {
         let program = program(resolver);
-        wait("port 53 to be free", SOON, || match machine.run("ss -Hlntu sport = :53") {
+        wait("port 53 to be free", TEST_TIMEOUT, || match machine.run("ss -Hlntu sport = :53") {
             none if none.is_empty() => Ok(()),
             some => Err(some),
         });
@@ -195,7 +195,7 @@ fn resolvers_forward_as_the_page_says() {
             hears("a.example.com A", "NOERROR", &["A 192.0.2.1"], &running);
         }
         // Truncated over UDP, retried over TCP.
-        wait("all instances", SOON, || match dig("many.service.consul A").answers.len() {
+        wait("all instances", TEST_TIMEOUT, || match dig("many.service.consul A").answers.len() {
             LARGE_SERVICE_INSTANCES => Ok(()),
             some => Err(format!("{some}\n{}", running.log())),
         });
@@ -249,7 +249,7 @@ impl Container {
 
     /// Waits until `dig` with these arguments returns this status and these answers.
     fn hears(&self, words: &str, status: &str, answers: &[&str]) {
-        wait(words, SOON, || {
+        wait(words, TEST_TIMEOUT, || {
             match DigOutput::of(self.command("dig").args(["+tries=1", "+time=5"]).args(words.split(' '))) {
                 reply if reply.status == status && reply.answers == answers => Ok(()),
                 reply => Err(format!("{reply:?}\n{}", self.agent.log())),

@@ -3,7 +3,7 @@
 use std::fs;
 use std::process::Command;
 
-use causeway_testkit::harness::{SOON, free_port, http, wait};
+use causeway_testkit::harness::{TEST_TIMEOUT, free_port, http, wait};
 use causeway_testkit::subject::Subject;
 use serde_json::{Value, json};
 
@@ -25,7 +25,7 @@ fn ids(port: u16, job: &str) -> Result<Vec<String>, String> {
 }
 
 fn become_so(port: u16, job: &str, expected: &[&str]) {
-    wait(&format!("targets of {job}: {expected:?}"), SOON, || {
+    wait(&format!("targets of {job}: {expected:?}"), TEST_TIMEOUT, || {
         let found = ids(port, job)?;
         if found == expected { Ok(()) } else { Err(format!("{found:?}")) }
     });
@@ -99,7 +99,7 @@ scrape_configs:
         assert_eq!(target["discoveredLabels"][label], json!(expected), "{label} of {target}");
     }
     assert_eq!(target["labels"]["team"], "tills");
-    wait("the target is scraped", SOON, || {
+    wait("the target is scraped", TEST_TIMEOUT, || {
         let health = targets(port, "tagged")?.remove(0)["health"].clone();
         if health == "up" { Ok(()) } else { Err(health.to_string()) }
     });
@@ -110,7 +110,7 @@ scrape_configs:
     become_so(port, "tagged", &["shop-1", "shop-2"]);
     become_so(port, "everything", &["agent", "consul", "shop-1", "shop-2", "shop-3"]);
     assert_eq!(agent.put("/v1/agent/check/fail/shop-1", "").code, 200);
-    wait("the failed check is a label", SOON, || {
+    wait("the failed check is a label", TEST_TIMEOUT, || {
         let health = targets(port, "tagged")?.remove(0)["discoveredLabels"]["__meta_consul_health"].clone();
         if health == "critical" { Ok(()) } else { Err(health.to_string()) }
     });
@@ -124,7 +124,7 @@ scrape_configs:
 
     // The agent's own metrics. (Consul's are disabled in this configuration.)
     if !subject.consul {
-        wait("the agent's metrics are taken", SOON, || {
+        wait("the agent's metrics are taken", TEST_TIMEOUT, || {
             let target = targets(port, "agents")?.pop().ok_or("no target")?;
             let path = "/api/v1/query?query=consul_runtime_num_goroutines";
             let answer = http::request(port, "GET", path, b"").json()?;

@@ -7,7 +7,7 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use causeway_testkit::harness::{Federation, Part, SOON, causeway, free_port, wait};
+use causeway_testkit::harness::{Federation, NodeKind, TEST_TIMEOUT, causeway, free_port, wait};
 use hickory_proto::rr::{RData, RecordType};
 use serde_json::json;
 
@@ -20,8 +20,8 @@ fn psql_connects_to_another_datacenter() {
     let [initdb, postgres, psql] = need("psql", ["initdb", "postgres", "psql"], "apt-get install postgresql");
     let mut federation = Federation::prepare("psql", 2, 1);
     let exports = json!([{"to": "dc1", "services": ["db"], "operations": ["connect"]}]);
-    federation.configure(|node| match node.part {
-        Part::Server if node.dc == "dc2" => json!({"exports": exports}),
+    federation.configure(|node| match node.role {
+        NodeKind::Server if node.dc == "dc2" => json!({"exports": exports}),
         _ => json!({}),
     });
     let dir = federation.dir.0.join("pg");
@@ -56,7 +56,12 @@ fn psql_connects_to_another_datacenter() {
         }
     }
 
-    run("initdb", as_user(&initdb, &["-D", "data", "-U", "postgres", "-E", "UTF8", "--locale=C", "-N"]), &dir, SOON);
+    run(
+        "initdb",
+        as_user(&initdb, &["-D", "data", "-U", "postgres", "-E", "UTF8", "--locale=C", "-N"]),
+        &dir,
+        TEST_TIMEOUT,
+    );
     // Accepts only TLS connections from other datacenters, and no local ones.
     fs::write(dir.join("data/pg_hba.conf"), "hostssl all all 127.64.0.0/10 trust\n").unwrap();
     let port = free_port().to_string();
@@ -74,7 +79,7 @@ fn psql_connects_to_another_datacenter() {
     let service = json!({"Name": "db", "Address": "127.0.0.1", "Port": port.parse::<u16>().unwrap(),
         "Check": {"TCP": format!("127.0.0.1:{port}"), "Interval": "1s", "Timeout": "1s"}});
     federation.agent("dc2").put("/v1/agent/service/register", &service.to_string()).ok().unwrap();
-    let at = wait("a virtual address", SOON, || {
+    let at = wait("a virtual address", TEST_TIMEOUT, || {
         match federation.agent("dc1").dig("db.service.dc2.consul.", RecordType::A)?.answers.as_slice() {
             [RData::A(a)] if a.0.octets()[1] >= 64 => Ok(a.0.to_string()),
             other => Err(format!("{other:?}")),
@@ -88,7 +93,7 @@ fn psql_connects_to_another_datacenter() {
         authority.display()
     );
     let sql = |statement: &str| output(&psql, [&target, "-XAtqc", statement]).trim().to_owned();
-    wait("an answer", SOON, || match sql("select 6 * 7").as_str() {
+    wait("an answer", TEST_TIMEOUT, || match sql("select 6 * 7").as_str() {
         "42" => Ok(()),
         text => Err(text.to_owned()),
     });
@@ -98,7 +103,7 @@ fn psql_connects_to_another_datacenter() {
     assert_eq!(sql("select ssl from pg_stat_ssl where pid = pg_backend_pid()"), "t");
 
     // One session across restarts of the gateways. The flow must end at the agent beside the database, which first has to offer it.
-    wait("a flow that ends beside the database", SOON, || {
+    wait("a flow that ends beside the database", TEST_TIMEOUT, || {
         sql("select 1");
         let figures = federation.agent("dc2").get("/v1/agent/metrics?format=prometheus").text();
         figures.contains("causeway_flows_total{").then_some(()).ok_or_else(|| "none yet".to_owned())
@@ -114,7 +119,7 @@ fn psql_connects_to_another_datacenter() {
     let mut input = session.stdin.take().unwrap();
     let mut send = |statement: &str| std::io::Write::write_all(&mut input, statement.as_bytes()).unwrap();
     send("create table t (n int); begin; insert into t values (1);\n");
-    wait("the transaction to be open", SOON, || {
+    wait("the transaction to be open", TEST_TIMEOUT, || {
         match sql("select count(*) from pg_stat_activity where state = 'idle in transaction'").as_str() {
             "1" => Ok(()),
             text => Err(text.to_owned()),

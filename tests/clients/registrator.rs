@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use causeway_testkit::harness::{Node, SOON, wait};
+use causeway_testkit::harness::{Node, TEST_TIMEOUT, wait};
 use causeway_testkit::subject::Subject;
 use hickory_proto::rr::RecordType;
 use serde_json::{Value, json};
@@ -60,7 +60,7 @@ fn healthy(agent: &Node) -> Result<Vec<(u64, Value)>, String> {
 }
 
 fn become_so(agent: &Node, what: &str, expected: &[(u64, Value)]) {
-    wait(what, SOON, || {
+    wait(what, TEST_TIMEOUT, || {
         let found = healthy(agent)?;
         if found == expected { Ok(()) } else { Err(format!("{found:?}")) }
     });
@@ -85,7 +85,7 @@ fn containers_come_and_go() {
 
     let flagged = json!({"Name": "marker", "Port": 1}).to_string();
     assert_eq!(agent.put("/v1/agent/service/register", &flagged).code, 200);
-    wait("what was registered behind it", SOON, || {
+    wait("what was registered behind it", TEST_TIMEOUT, || {
         let found = server.get("/v1/catalog/service/marker?consistent").json()?;
         if found.as_array().is_some_and(|f| !f.is_empty()) { Ok(()) } else { Err("not yet".into()) }
     });
@@ -102,7 +102,7 @@ fn containers_come_and_go() {
     // One container restarts with the same name, another port and other tags; the other one is gone.
     turn(agent, &[Container { id: "a", port: 32_009, tags: &["v2", "canary"] }]);
     become_so(server, "the new port alone", &[(32_009, json!(["v2", "canary"]))]);
-    wait("DNS knows it", SOON, || {
+    wait("DNS knows it", TEST_TIMEOUT, || {
         let ports = agent.dig("canary.shop.service.consul.", RecordType::SRV)?.ports();
         if ports == [32_009] { Ok(()) } else { Err(format!("{ports:?}")) }
     });
@@ -116,7 +116,7 @@ fn containers_come_and_go() {
     let known = agent.get("/v1/agent/health/service/id/box:a:80");
     assert_eq!(known.code, 503, "{}", known.text());
     turn(agent, &[]);
-    wait("none is known", SOON, || {
+    wait("none is known", TEST_TIMEOUT, || {
         let services = server.get("/v1/catalog/services?consistent").json()?;
         if services.get("shop").is_none() { Ok(()) } else { Err(services.to_string()) }
     });

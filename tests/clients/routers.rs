@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::process::Command;
 
-use causeway_testkit::harness::{Node, SOON, free_port, http, wait};
+use causeway_testkit::harness::{Node, TEST_TIMEOUT, free_port, http, wait};
 use causeway_testkit::subject::Subject;
 use serde_json::{Value, json};
 
@@ -37,7 +37,7 @@ fn fabio_routes_by_tags() {
     // The agent itself is the backend: its response shows that the route works.
     register(agent, "api", agent.http, &["urlprefix-/v1/status", "urlprefix-/shop strip=/shop", "v1"]);
     let becomes = |path: &str, code: u16| {
-        wait(&format!("{path} to answer {code}"), SOON, || {
+        wait(&format!("{path} to answer {code}"), TEST_TIMEOUT, || {
             let answer = http::request(proxy, "GET", path, b"");
             if answer.code == code { Ok(()) } else { Err(format!("{}: {}", answer.code, answer.text())) }
         });
@@ -88,7 +88,7 @@ fn fabio_reads_routes_from_checks_and_tags() {
     let agent = subject.node("agent");
     let mut index = 0;
     let mut becomes = |expected: &[&str]| {
-        wait(&format!("the routes {expected:?}"), SOON, || {
+        wait(&format!("the routes {expected:?}"), TEST_TIMEOUT, || {
             let found = routes(agent, &mut index)?;
             if found == expected { Ok(()) } else { Err(format!("{found:?}")) }
         });
@@ -116,7 +116,7 @@ fn traefik_finds_its_rules_as_they_were_written() {
     let rule = "traefik.http.routers.shop.rule=Host(`shop.example`) && (PathPrefix(`/a`) || Query(`q`, `ä=1`))";
     register(agent, "one", 81, &["traefik.enable=true", rule]);
     register(agent, "two", 82, &["traefik.enable=false"]);
-    wait("the rule among the tags of all services", SOON, || {
+    wait("the rule among the tags of all services", TEST_TIMEOUT, || {
         let names = agent.get("/v1/catalog/services?stale=&cached=").json()?;
         let tags = names["shop"].as_array().ok_or("no shop")?;
         if tags.contains(&json!(rule)) { Ok(()) } else { Err(format!("{tags:?}")) }

@@ -3,7 +3,7 @@
 use std::process::Command;
 use std::time::Duration;
 
-use causeway_testkit::harness::{SOON, free_port, http, wait};
+use causeway_testkit::harness::{TEST_TIMEOUT, free_port, http, wait};
 use causeway_testkit::subject::Subject;
 use serde_json::{Value, json};
 
@@ -43,7 +43,7 @@ fn an_application_registers_itself_and_follows_its_settings() {
     });
 
     let becomes = |path: &str, expected: &str| {
-        wait(&format!("{path} to say {expected}"), SOON, || {
+        wait(&format!("{path} to say {expected}"), TEST_TIMEOUT, || {
             let output = http::request(port, "GET", path, b"").ok()?.text();
             if output == expected { Ok(()) } else { Err(output) }
         });

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use causeway_testkit::harness::{Node, SOON, http, wait};
+use causeway_testkit::harness::{Node, TEST_TIMEOUT, http, wait};
 use causeway_testkit::subject::Subject;
 use serde_json::{Value, json};
 
@@ -21,7 +21,7 @@ fn register(agent: &Node, id: &str, port: u16, tags: &[&str]) {
 }
 
 fn becomes(file: &Path, expected: &str) {
-    wait(&format!("{} to say {expected:?}", file.display()), SOON, || {
+    wait(&format!("{} to say {expected:?}", file.display()), TEST_TIMEOUT, || {
         let text = fs::read_to_string(file).map_err(|e| e.to_string())?;
         if text.trim() == expected { Ok(()) } else { Err(text) }
     });
@@ -95,7 +95,7 @@ fn envconsul_reads_keys_as_variables() {
     let agent = subject.node("agent");
     let mut index = 0;
     let mut becomes = |expected: &[&str]| {
-        wait(&format!("the variables {expected:?}"), SOON, || {
+        wait(&format!("the variables {expected:?}"), TEST_TIMEOUT, || {
             let found = environment(agent, &mut index)?;
             if found == expected { Ok(()) } else { Err(format!("{found:?}")) }
         });

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use causeway_testkit::harness::{Federation, Node, Part, SOON, http, wait};
+use causeway_testkit::harness::{Federation, Node, NodeKind, TEST_TIMEOUT, http, wait};
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
 use serde_json::{Value, json};
@@ -34,7 +34,7 @@ pub(super) fn text(value: &Value, key: &str) -> String {
 /// Creates a policy and a token with it. Returns accessor and secret.
 pub(super) fn token(node: &Node, root: &str, name: &str, rules: &str, more: &Value) -> (String, String) {
     let policy = json!({ "Name": name, "Rules": rules }).to_string();
-    wait("the policy to be made", SOON, || {
+    wait("the policy to be made", TEST_TIMEOUT, || {
         let made = node.request("PUT", "/v1/acl/policy", root, &policy);
         // The response to an earlier attempt may have been lost.
         if made.code == 200 || made.text().contains("already exists") { Ok(()) } else { Err(made.text()) }
@@ -42,19 +42,22 @@ pub(super) fn token(node: &Node, root: &str, name: &str, rules: &str, more: &Val
     let mut body = json!({ "Description": name, "Policies": [{ "Name": name }] });
     body.as_object_mut().unwrap().extend(more.as_object().cloned().unwrap_or_default());
     // A local token is created where the policy may not have been replicated yet.
-    let made = wait("the policy", SOON, || node.request("PUT", "/v1/acl/token", root, &body.to_string()).json());
+    let made =
+        wait("the policy", TEST_TIMEOUT, || node.request("PUT", "/v1/acl/token", root, &body.to_string()).json());
     (text(&made, "AccessorID"), text(&made, "SecretID"))
 }
 
 pub(super) fn bootstrap(node: &Node) -> String {
-    wait("the bootstrap", SOON, || Ok(text(&node.request("PUT", "/v1/acl/bootstrap", "", "").json()?, "SecretID")))
+    wait("the bootstrap", TEST_TIMEOUT, || {
+        Ok(text(&node.request("PUT", "/v1/acl/bootstrap", "", "").json()?, "SecretID"))
+    })
 }
 
 /// Waits until all nodes of a datacenter are in its catalog.
 pub(super) fn settled(federation: &Federation, dc: &str, root: &str) {
     let agent = federation.agent(dc);
     let expected = federation.nodes.iter().filter(|n| n.dc == dc).count();
-    wait("all nodes in the catalog", SOON, || {
+    wait("all nodes in the catalog", TEST_TIMEOUT, || {
         let nodes = get(agent, "/v1/catalog/nodes", root).json()?;
         let found = nodes.as_array().map_or(0, Vec::len);
         if found == expected { Ok(()) } else { Err(format!("{found} of {expected}")) }
@@ -149,7 +152,7 @@ fn who_is_not_known_gets_nothing_and_who_is_gets_what_the_rules_say() {
     for (node, path) in [server, federation.agent("dc1")].into_iter().flat_map(|node| {
         ["/v1/kv/a", "/v1/acl/tokens", "/v1/acl/token/self", "/v1/agent/self"].map(|path| (node, path))
     }) {
-        wait(&format!("the refusal of {path} by {}", node.name), SOON, || {
+        wait(&format!("the refusal of {path} by {}", node.name), TEST_TIMEOUT, || {
             match status_and_text(&get(node, path, UNKNOWN)) {
                 (403, text) if text == early => Ok(()),
                 other => Err(format!("{other:?}")),
@@ -159,7 +162,7 @@ fn who_is_not_known_gets_nothing_and_who_is_gets_what_the_rules_say() {
 
     // Installers may choose the first token.
     let own = "cccccccc-1111-1111-1111-111111111111";
-    let root = wait("the bootstrap", SOON, || {
+    let root = wait("the bootstrap", TEST_TIMEOUT, || {
         let refused = server.request("PUT", "/v1/acl/bootstrap", "", r#"{"BootstrapSecret": "short"}"#);
         assert_ne!(refused.code, 200, "{}", refused.text());
         let body = json!({ "BootstrapSecret": own }).to_string();
@@ -180,7 +183,7 @@ fn who_is_not_known_gets_nothing_and_who_is_gets_what_the_rules_say() {
     });
 
     // Reset of the bootstrap, with the index in a file whose path is in the log.
-    wait("the refusal of the bootstrap", SOON, || {
+    wait("the refusal of the bootstrap", TEST_TIMEOUT, || {
         match server.log().contains("the file must have the reset index here, at the leader") {
             true => Ok(()),
             false => Err("not in the log".into()),
@@ -193,7 +196,7 @@ fn who_is_not_known_gets_nothing_and_who_is_gets_what_the_rules_say() {
     let anew = server.request("PUT", "/v1/acl/bootstrap", "", "");
     assert!(anew.code == 200 && !reset.exists(), "{}", anew.text());
 
-    federation.agent("dc1").serves(&root);
+    federation.agent("dc1").wait_until_serving(&root);
     // An unknown token is refused by every endpoint at its first request. Each endpoint gets a new one.
     for (at, (method, path)) in PATHS.iter().enumerate() {
         for (node, role) in [(server, "server"), (federation.agent("dc1"), "agent")] {
@@ -239,7 +242,7 @@ fn who_is_not_known_gets_nothing_and_who_is_gets_what_the_rules_say() {
     let rules = format!("node \"{name}\" {{ policy = \"write\" }} service_prefix \"\" {{ policy = \"read\" }}");
     let (_, agents) = token(server, &root, "agents", &rules, &json!({}));
     let agent = federation.agent("dc1");
-    wait("the refusal of the agent's node", SOON, || {
+    wait("the refusal of the agent's node", TEST_TIMEOUT, || {
         match agent.log().contains("the catalog refused a registration") {
             true => Ok(()),
             false => Err("not in the log".into()),
@@ -248,8 +251,8 @@ fn who_is_not_known_gets_nothing_and_who_is_gets_what_the_rules_say() {
 
     let body = json!({ "Token": agents }).to_string();
     assert!(lacks(&agent.request("PUT", "/v1/agent/token/agent", &agents, &body), "agent:write", name));
-    wait("the agent's token", SOON, || agent.request("PUT", "/v1/agent/token/agent", &root, &body).ok());
-    wait("what the agent says of its node in the catalog", SOON, || {
+    wait("the agent's token", TEST_TIMEOUT, || agent.request("PUT", "/v1/agent/token/agent", &root, &body).ok());
+    wait("what the agent says of its node in the catalog", TEST_TIMEOUT, || {
         let node = get(server, &format!("/v1/catalog/node/{name}"), &root).json()?;
         if node["Node"]["Meta"]["rack"] == "7" { Ok(()) } else { Err(node.to_string()) }
     });
@@ -275,7 +278,7 @@ fn who_is_not_known_gets_nothing_and_who_is_gets_what_the_rules_say() {
     let deregister =
         |id: &str, token: &str| agent.request("PUT", &format!("/v1/agent/service/deregister/{id}"), token, "");
     assert!(lacks(&deregister("d", &web), "service:write", "db"));
-    wait("both services", SOON, || {
+    wait("both services", TEST_TIMEOUT, || {
         let all = get(server, "/v1/catalog/services", &root).json()?;
         if all["web"].is_array() && all["db"].is_array() { Ok(()) } else { Err(all.to_string()) }
     });
@@ -366,7 +369,7 @@ fn who_is_not_known_gets_nothing_and_who_is_gets_what_the_rules_say() {
 
     let body = json!({ "Token": reader }).to_string();
     agent.request("PUT", "/v1/agent/token/default", &root, &body).ok().unwrap();
-    wait("web by DNS", SOON, || match dig("web.service.consul") {
+    wait("web by DNS", TEST_TIMEOUT, || match dig("web.service.consul") {
         (ResponseCode::NoError, 1) => Ok(()),
         other => Err(format!("{other:?}")),
     });
@@ -380,19 +383,19 @@ fn who_is_not_known_gets_nothing_and_who_is_gets_what_the_rules_say() {
     let secret = reader.clone();
     let blocked =
         std::thread::spawn(move || http::request_with(port, "GET", &path, &[("X-Consul-Token", &secret)], b""));
-    wait("the blocked read", SOON, || {
+    wait("the blocked read", TEST_TIMEOUT, || {
         if server.calls("Kv/Get") > before { Ok(()) } else { Err("not seen in the log".into()) }
     });
     assert_eq!(server.request("DELETE", &format!("/v1/acl/token/{reader_id}"), &root, "").text(), "true");
     assert_eq!(status_and_text(&blocked.join().unwrap()), (403, "ACL not found".into()));
 
     for node in [server, agent] {
-        wait("the end of the token", SOON, || match get(node, "/v1/kv/pub/a", &reader) {
+        wait("the end of the token", TEST_TIMEOUT, || match get(node, "/v1/kv/pub/a", &reader) {
             answer if answer.code == 403 => Ok(()),
             answer => Err(answer.text()),
         });
     }
-    wait("the end of it in DNS", SOON, || match dig("web.service.consul") {
+    wait("the end of it in DNS", TEST_TIMEOUT, || match dig("web.service.consul") {
         (ResponseCode::NoError, _) => Err("still answered".into()),
         _ => Ok(()),
     });
@@ -423,7 +426,7 @@ fn a_token_that_is_deleted_at_the_primary_ends_where_it_was_asked_of() {
     let one = federation.node("dc1-server-1");
     let two = federation.node("dc2-server-1");
     token(one, &root, "writes", "key_prefix \"\" { policy = \"write\" }", &json!({}));
-    wait("the policy at dc2", SOON, || match get(two, "/v1/acl/policies", &root).text() {
+    wait("the policy at dc2", TEST_TIMEOUT, || match get(two, "/v1/acl/policies", &root).text() {
         text if text.contains("\"writes\"") => Ok(()),
         text => Err(text),
     });
@@ -433,10 +436,10 @@ fn a_token_that_is_deleted_at_the_primary_ends_where_it_was_asked_of() {
         let id = text(&made, "AccessorID");
         let secret = text(&made, "SecretID");
         // At once, so that the token is often not replicated yet. Resolving it at the primary may time out.
-        wait("the token to hold at dc2", SOON, || two.request("PUT", "/v1/kv/a", &secret, "1").ok());
-        wait("the copy", SOON, || get(two, &format!("/v1/acl/token/{id}"), &root).ok().map(drop));
+        wait("the token to hold at dc2", TEST_TIMEOUT, || two.request("PUT", "/v1/kv/a", &secret, "1").ok());
+        wait("the copy", TEST_TIMEOUT, || get(two, &format!("/v1/acl/token/{id}"), &root).ok().map(drop));
         assert_eq!(one.request("DELETE", &format!("/v1/acl/token/{id}"), &root, "").text(), "true");
-        wait("its end at dc2", SOON, || match get(two, "/v1/kv/a", &secret).code {
+        wait("its end at dc2", TEST_TIMEOUT, || match get(two, "/v1/kv/a", &secret).code {
             403 => Ok(()),
             code => Err(code.to_string()),
         });
@@ -482,7 +485,7 @@ fn tokens_hold_behind_a_gateway_that_calls_servers_as_an_agent() {
     federation.node_mut("dc2-gateway").kill();
     federation.node_mut("dc2-gateway").start();
     let agent = federation.agent("dc1");
-    wait("a write there", SOON, || agent.request("PUT", "/v1/kv/a?dc=dc2", &root, "1").ok());
+    wait("a write there", TEST_TIMEOUT, || agent.request("PUT", "/v1/kv/a?dc=dc2", &root, "1").ok());
     assert_eq!(get(agent, "/v1/kv/a?dc=dc2&raw", &root).text(), "1");
 }
 
@@ -498,7 +501,7 @@ fn tokens_hold_in_all_datacenters_but_local_ones_and_unknown_ones_are_refused_wi
     // A global token created at the secondary is created at the primary.
     let (_, there) = token(two, &root, "there", rules, &json!({}));
     let (own_id, own) = token(two, &root, "own", rules, &json!({ "Local": true }));
-    wait("the copies", SOON, || {
+    wait("the copies", TEST_TIMEOUT, || {
         for (node, secret) in
             [(one, &everywhere), (two, &everywhere), (one, &there), (two, &there), (two, &own), (one, &local)]
         {
@@ -525,7 +528,7 @@ fn tokens_hold_in_all_datacenters_but_local_ones_and_unknown_ones_are_refused_wi
     let unknown = get(one, "/v1/kv/a?dc=dc2", UNKNOWN);
     assert!(unknown.code == 403 && unknown.text().ends_with("ACL not found"), "{}", unknown.text());
     // `Running` means that the first full replication is complete.
-    let replication = wait("replication to run", SOON, || {
+    let replication = wait("replication to run", TEST_TIMEOUT, || {
         let report = get(two, "/v1/acl/replication", &root).json()?;
         if report["Running"] == true { Ok(report) } else { Err(report.to_string()) }
     });
@@ -537,7 +540,7 @@ fn tokens_hold_in_all_datacenters_but_local_ones_and_unknown_ones_are_refused_wi
         node.kill();
     }
     let two = federation.agent("dc2");
-    let server = federation.nodes.iter().find(|n| n.dc == "dc2" && n.part == Part::Server).unwrap();
+    let server = federation.nodes.iter().find(|n| n.dc == "dc2" && n.role == NodeKind::Server).unwrap();
     assert_eq!(
         status_and_text(&get(server, "/v1/kv/a", "7d1c9f00-0000-4000-8000-00000000000a")),
         (403, "ACL not found".into())

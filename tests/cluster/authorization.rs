@@ -10,7 +10,7 @@ use std::net::TcpStream;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use causeway_testkit::harness::{Federation, Node, SOON, causeway, http, wait};
+use causeway_testkit::harness::{Federation, Node, TEST_TIMEOUT, causeway, http, wait};
 use serde_json::{Value, json};
 
 use super::acl::{bootstrap, get, status_and_text, text, token};
@@ -39,7 +39,7 @@ fn start_datacenter_at(level: &str, name: &str, more: &Value) -> (Federation, St
         node.launch(level);
     }
     let root = bootstrap(federation.node("dc1-server-1"));
-    federation.agent("dc1").serves(&root);
+    federation.agent("dc1").wait_until_serving(&root);
     (federation, root)
 }
 
@@ -194,11 +194,11 @@ fn every_endpoint_denies_all_alike_who_have_no_right() {
     server.request("PUT", "/v1/config", &root, r#"{"Kind":"service-resolver","Name":"db"}"#).ok().unwrap();
 
     // Sessions need a node that the leader has marked as passing.
-    let session = wait("a session", SOON, || {
+    let session = wait("a session", TEST_TIMEOUT, || {
         server.request("PUT", "/v1/session/create", &root, r#"{"Node":"dc1-server-1"}"#).json()
     });
     let session = text(&session, "ID");
-    wait("the service in the catalog", SOON, || {
+    wait("the service in the catalog", TEST_TIMEOUT, || {
         match get(server, "/v1/health/service/db", &root).json()?.as_array().map_or(0, Vec::len) {
             2 => Ok(()),
             n => Err(format!("{n} of 2")),
@@ -303,7 +303,7 @@ fn every_endpoint_denies_all_alike_who_have_no_right() {
     assert!(!exec.status.success() && !String::from_utf8_lossy(&exec.stdout).contains("uid="), "{exec:?}");
 
     // The short-lived token has expired and is treated as unknown.
-    wait("the end of a token's time", SOON, || {
+    wait("the end of a token's time", TEST_TIMEOUT, || {
         for node in [server, agent] {
             let answer = get(node, &format!("/v1/kv/{KEY}"), &brief);
             if answer.code != 403 {
@@ -323,7 +323,7 @@ fn nothing_large_is_taken_from_who_may_not_send_it() {
     for node in [federation.node("dc1-server-1"), federation.agent("dc1")] {
         for (token, code) in [("", 403), ("8d6b0e3c-0e0f-4c0f-9f3e-5d2f0a7b6c11", 403)] {
             let mut stream = TcpStream::connect(("127.0.0.1", node.http)).unwrap();
-            stream.set_read_timeout(Some(SOON)).unwrap();
+            stream.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
             let head = format!(
                 "PUT /v1/snapshot HTTP/1.1\r\nHost: x\r\nX-Consul-Token: {token}\r\nContent-Length: 200000000\r\n\r\n"
             );

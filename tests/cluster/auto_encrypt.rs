@@ -24,14 +24,14 @@ use causeway_proto::status::LeaderRequest;
 use causeway_proto::status::status_client::StatusClient;
 use causeway_rpc::dial::Dialer;
 use causeway_rpc::serve::{Limits, Tls, serve};
-use causeway_testkit::harness::{Federation, Node, Part, SOON, causeway, wait, wait_for_log};
+use causeway_testkit::harness::{Federation, Node, NodeKind, TEST_TIMEOUT, causeway, wait, wait_for_log};
 use hickory_proto::rr::RecordType;
 use serde_json::json;
 
 fn prepare(name: &str, lifetime: &str) -> Federation {
     let federation = Federation::prepare(name, 1, 2);
-    federation.configure(|node| match node.part {
-        Part::Agent => json!({
+    federation.configure(|node| match node.role {
+        NodeKind::Agent => json!({
             "cert_file": "", "key_file": "",
             "auto_encrypt": {"tls": true, "dns_san": ["web.example.net"], "ip_san": ["10.9.8.7"]},
             "ports": {"serf_lan": node.serf, "http": node.http, "dns": node.dns, "server": node.rpc, "https": node.wan},
@@ -72,7 +72,7 @@ async fn refusal<T>(
     let began = Instant::now();
     loop {
         let Err(refused) = call().await else { panic!("it was not refused") };
-        if is_wanted(&refused) || began.elapsed() > SOON {
+        if is_wanted(&refused) || began.elapsed() > TEST_TIMEOUT {
             return refused;
         }
     }
@@ -80,7 +80,7 @@ async fn refusal<T>(
 
 /// Waits until another node's catalog has the agent's service.
 fn registered(federation: &Federation) {
-    wait("the agent's service in the catalog", SOON, || {
+    wait("the agent's service in the catalog", TEST_TIMEOUT, || {
         let found = federation.node("dc1-server-1").get("/v1/catalog/service/web").json()?;
         if found.as_array().is_some_and(|all| all.len() == 1) { Ok(()) } else { Err(found.to_string()) }
     });
@@ -125,7 +125,7 @@ async fn an_agent_is_given_a_certificate_and_nobody_anything_else() {
     let server = rpc(federation.node("dc1-server-1"));
     let nameless = Dialer::new(Some(Material::load(ca(&federation), "consul").unwrap()), "dc1", "consul");
     let refused = leader(&nameless.channel(server, Role::Server)).await.unwrap_err();
-    assert_eq!(Reason::of(&refused), Reason::Unreachable, "{refused:?}");
+    assert_eq!(Reason::from_status(&refused), Reason::Unreachable, "{refused:?}");
 
     // So are they on the signing endpoint, unless the caller has the gossip key.
     let signing = nameless.signing_channel(server).unwrap();
@@ -134,8 +134,8 @@ async fn an_agent_is_given_a_certificate_and_nobody_anything_else() {
         let request = SignRequest { csr: csr.clone(), ..SignRequest::default() };
         SigningClient::new(signing.clone()).sign(request).await
     };
-    let status = refusal(sign, |status| Reason::of(status) == Reason::Denied).await;
-    assert_eq!(Reason::of(&status), Reason::Denied, "{status:?}");
+    let status = refusal(sign, |status| Reason::from_status(status) == Reason::Denied).await;
+    assert_eq!(Reason::from_status(&status), Reason::Denied, "{status:?}");
 
     for refused in [
         KvClient::new(signing.clone()).get(GetRequest { key: "a".into() }).await.unwrap_err(),
@@ -149,8 +149,8 @@ async fn an_agent_is_given_a_certificate_and_nobody_anything_else() {
     let agents = Dialer::new(Some(own.clone()), "dc1", "consul");
     let channel = agents.channel(server, Role::Server);
     let vote = async || RaftClient::new(channel.clone()).vote(VoteRequest::default()).await;
-    let vote = refusal(vote, |status| Reason::of(status) == Reason::Denied).await;
-    assert_eq!(Reason::of(&vote), Reason::Denied, "{vote:?}");
+    let vote = refusal(vote, |status| Reason::from_status(status) == Reason::Denied).await;
+    assert_eq!(Reason::from_status(&vote), Reason::Denied, "{vote:?}");
     assert!(leader(&channel).await.is_ok());
 
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -185,7 +185,7 @@ async fn an_agent_is_given_a_certificate_and_nobody_anything_else() {
     // It is renewed before it expires, without a failed request.
     let before = fs::read(&file).unwrap();
     let mut answer_count = 0;
-    wait("another certificate", SOON, || {
+    wait("another certificate", TEST_TIMEOUT, || {
         let answer = agent.get("/v1/kv/a?raw&consistent");
         assert_eq!((answer.code, answer.text().as_str()), (200, "b"), "after {answer_count} answers");
         answer_count += 1;
@@ -210,14 +210,14 @@ fn servers_with_another_authority_are_asked_again() {
     }
     federation.settle();
     let before = fs::read(stored_certificate(federation.agent("dc1"))).unwrap();
-    for node in federation.nodes.iter_mut().filter(|n| n.part == Part::Server) {
+    for node in federation.nodes.iter_mut().filter(|n| n.role == NodeKind::Server) {
         node.kill();
         fs::remove_dir_all(node.dir.join("data/raft")).unwrap();
     }
-    for node in federation.nodes.iter_mut().filter(|n| n.part == Part::Server) {
+    for node in federation.nodes.iter_mut().filter(|n| n.role == NodeKind::Server) {
         node.start();
     }
-    wait("the service, by servers that know nothing", SOON, || {
+    wait("the service, by servers that know nothing", TEST_TIMEOUT, || {
         let found = federation.node("dc1-server-1").get("/v1/catalog/service/web").json()?;
         if found.as_array().is_some_and(|all| all.len() == 1) { Ok(()) } else { Err(found.to_string()) }
     });
@@ -228,7 +228,7 @@ fn servers_with_another_authority_are_asked_again() {
 #[test]
 fn servers_that_make_none_are_named() {
     let mut federation = prepare("auto-encrypt-none", "72h");
-    federation.configure(|node| if node.part == Part::Server { json!({"auto_encrypt": {}}) } else { json!({}) });
+    federation.configure(|node| if node.role == NodeKind::Server { json!({"auto_encrypt": {}}) } else { json!({}) });
     for node in &mut federation.nodes {
         node.start();
     }

@@ -6,7 +6,7 @@ use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use causeway_testkit::harness::{Dir, Federation, Node, SOON, causeway, wait_for_log};
+use causeway_testkit::harness::{Dir, Federation, Node, TEST_TIMEOUT, causeway, wait_for_log};
 use serde_json::json;
 
 #[derive(Debug, PartialEq, Eq)]
@@ -154,10 +154,10 @@ fn commands_say(real: Option<PathBuf>) {
 
     // Its name sorts first and its distance is unknown. All other nodes are on this machine, equally near.
     let far = r#"{"Node": "a-far", "Address": "192.0.2.1"}"#;
-    causeway_testkit::harness::wait("a node to be registered", SOON, || {
+    causeway_testkit::harness::wait("a node to be registered", TEST_TIMEOUT, || {
         federation.agent("dc1").put("/v1/catalog/register", far).ok().map(|_| ())
     });
-    causeway_testkit::harness::wait("nodes to come by their distance", SOON, || {
+    causeway_testkit::harness::wait("nodes to come by their distance", TEST_TIMEOUT, || {
         let output = run(&ours, http, &["catalog", "nodes", "-near=dc1-server-1"]);
         let first = output.out.lines().nth(1).unwrap_or("a-far ");
         if output.code != 0 || first.starts_with("a-far ") { Err(format!("{output:?}")) } else { Ok(()) }
@@ -169,7 +169,7 @@ fn commands_say(real: Option<PathBuf>) {
         wrong.push(format!("leave: {output:?}"));
     }
     let agent = federation.node_mut("dc1-agent");
-    causeway_testkit::harness::wait("the agent to end", SOON, || {
+    causeway_testkit::harness::wait("the agent to end", TEST_TIMEOUT, || {
         match agent.child.as_mut().unwrap().try_wait().unwrap() {
             Some(status) if status.success() => Ok(()),
             Some(status) => panic!("{status}"),

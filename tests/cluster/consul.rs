@@ -1,12 +1,12 @@
 //! A datacenter that still runs Consul as a member of the federation, behind its gateway. One of our servers stands in for Consul; if
 //! `CONSUL_BIN` is set, Consul 1.8.7 is tested as well.
 
-use causeway_testkit::harness::{Federation, Node, SOON, http, wait};
+use causeway_testkit::harness::{Federation, Node, TEST_TIMEOUT, http, wait};
 use hickory_proto::rr::RecordType;
 use serde_json::json;
 
 fn srv(at: &Node, name: &str, answers: usize) {
-    wait(&format!("{answers} answers for {name}"), SOON, || {
+    wait(&format!("{answers} answers for {name}"), TEST_TIMEOUT, || {
         let reply = at.dig(name, RecordType::SRV)?;
         if reply.answers.len() == answers { Ok(()) } else { Err(format!("{} {:?}", reply.code, reply.answers)) }
     });
@@ -45,13 +45,13 @@ fn is_a_member(name: &str, consul: Option<&str>) {
     let theirs = federation.node("dc2-server-1");
     let ours = federation.agent("dc1");
     let put = |at: &Node, path: &str, body: &str| {
-        wait(path, SOON, || at.put(path, body).ok());
+        wait(path, TEST_TIMEOUT, || at.put(path, body).ok());
     };
     put(theirs, "/v1/agent/service/register", r#"{"Name": "web", "Port": 81, "Tags": ["v1"], "Check": {"TTL": "1h"}}"#);
     put(theirs, "/v1/agent/check/pass/service:web", "");
     put(theirs, "/v1/kv/app/x", "1");
     let query = r#"{"Name": "nearest", "Service": {"Service": "web"}}"#;
-    wait("a prepared query", SOON, || http::request(theirs.http, "POST", "/v1/query", query.as_bytes()).ok());
+    wait("a prepared query", TEST_TIMEOUT, || http::request(theirs.http, "POST", "/v1/query", query.as_bytes()).ok());
 
     put(ours, "/v1/agent/service/register", r#"{"Name": "db", "Port": 5432}"#);
 
@@ -63,7 +63,7 @@ fn is_a_member(name: &str, consul: Option<&str>) {
     srv(ours, "v1.web.service.dc2.consul", 1);
     srv(ours, "nearest.query.dc2.consul", 1);
 
-    let get = |path: &str| wait(path, SOON, || ours.get(path).json());
+    let get = |path: &str| wait(path, TEST_TIMEOUT, || ours.get(path).json());
     let health = get("/v1/health/service/web?dc=dc2&passing&tag=v1");
     assert_eq!((health[0]["Node"]["Node"].as_str(), health[0]["Service"]["Port"].as_u64()), (Some("theirs"), Some(81)));
     assert_eq!(get("/v1/catalog/node/theirs?dc=dc2")["Services"]["web"]["Tags"], json!(["v1"]));

@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-use causeway_testkit::harness::{Dir, SOON, causeway, free_port, http, wait};
+use causeway_testkit::harness::{Dir, TEST_TIMEOUT, causeway, free_port, http, wait};
 use regex::Regex;
 use serde_json::json;
 
@@ -157,7 +157,7 @@ impl Agent {
         command.args(["agent", "-dev", "-node=n1", "-config-file"]).arg(&file).env_remove("CONSUL_HTTP_ADDR");
         command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log);
         let agent = Self { child: command.spawn().unwrap(), http, dir };
-        wait("the agent to know itself", SOON, || {
+        wait("the agent to know itself", TEST_TIMEOUT, || {
             let health = http::request(http, "GET", "/v1/health/service/consul?passing", b"").json()?;
             if health.as_array().is_some_and(|h| h.len() == 1) { Ok(()) } else { Err(health.to_string()) }
         });

@@ -4,7 +4,7 @@
 use std::net::{IpAddr, UdpSocket};
 use std::str::FromStr;
 
-use causeway_testkit::harness::{self, Federation, Node, Part, SOON, wait};
+use causeway_testkit::harness::{self, Federation, Node, NodeKind, TEST_TIMEOUT, wait};
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::rdata::opt::{ClientSubnet, EdnsCode, EdnsOption};
 use hickory_proto::rr::{Name, RData, RecordType};
@@ -46,9 +46,9 @@ fn dig(node: &Node, name: &str, from: &str, subnet: Option<(&str, u8)>) -> (Vec<
     }
 
     let socket = UdpSocket::bind((from, 0)).unwrap();
-    socket.set_read_timeout(Some(SOON)).unwrap();
+    socket.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
     let mut buffer = [0; 4096];
-    let answer = wait(name, SOON, || {
+    let answer = wait(name, TEST_TIMEOUT, || {
         socket.send_to(&message.to_vec().unwrap(), ("127.0.0.1", node.dns)).unwrap();
         let length = socket.recv(&mut buffer).unwrap();
         let answer = Message::from_vec(&buffer[..length]).unwrap();
@@ -89,7 +89,7 @@ fn what_is_near_comes_first() {
 
     // Measured by gossip and reported to the servers.
     let own: Vec<&Node> = federation.nodes.iter().filter(|n| n.dc == "dc1").collect();
-    wait("every node's measured coordinate", SOON, || {
+    wait("every node's measured coordinate", TEST_TIMEOUT, || {
         let found = coordinates(agent)?;
         for node in &own {
             let entry = found.iter().find(|c| c["Node"] == *node.name);
@@ -120,7 +120,7 @@ fn what_is_near_comes_first() {
     place(agent, "x2", "127.0.0.102", Some(500.0));
     place(agent, "x3", "127.0.0.103", None);
     place(agent, "x4", "127.0.0.104", Some(200.0));
-    wait("the coordinates by hand", SOON, || {
+    wait("the coordinates by hand", TEST_TIMEOUT, || {
         let path = format!("/v1/coordinate/node/x2?index={index}&wait=10s");
         let found = agent.get(&path).json()?;
         let all = coordinates(agent)?;
@@ -180,7 +180,7 @@ fn what_is_near_comes_first() {
     assert_eq!(agent.cli_line("rtt a b c").0, Some(1));
 
     // Between datacenters: measured by the gateways.
-    wait("a round trip between the datacenters", SOON, || {
+    wait("a round trip between the datacenters", TEST_TIMEOUT, || {
         let (code, text) = agent.cli_line("rtt -wan dc1-server-1.dc1 dc2-server-1.dc2");
         let ms = text.split(' ').nth(5).and_then(|ms| ms.parse::<f64>().ok());
         // Two unknown positions are 0.02 ms apart.
@@ -203,7 +203,7 @@ fn what_is_near_comes_first() {
     server.kill();
     server.start();
     let agent = federation.agent("dc1");
-    wait("the coordinates after a crash", SOON, || {
+    wait("the coordinates after a crash", TEST_TIMEOUT, || {
         let found: Vec<_> = coordinates(agent)?.into_iter().filter(|c| c["Node"] == "x2").collect();
         if found == before { Ok(()) } else { Err(format!("{found:?}")) }
     });
@@ -211,5 +211,5 @@ fn what_is_near_comes_first() {
     // Deregistering a node deletes its coordinate.
     agent.put("/v1/catalog/deregister", r#"{"Node":"x2"}"#).ok().unwrap();
     assert_eq!(agent.get("/v1/coordinate/node/x2").code, 404);
-    assert!(federation.nodes.iter().any(|n| n.part == Part::Gateway));
+    assert!(federation.nodes.iter().any(|n| n.role == NodeKind::Gateway));
 }

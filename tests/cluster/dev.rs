@@ -5,7 +5,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::mpsc;
 
 use causeway_testkit::harness::{
-    Dir, SOON, causeway, dns, free_ports, free_ports_with_others_at, http, signal, wait, wait_for_exit,
+    Dir, TEST_TIMEOUT, causeway, dns, free_ports, free_ports_with_others_at, http, signal, wait, wait_for_exit,
 };
 use hickory_proto::rr::{RData, RecordType};
 
@@ -54,7 +54,7 @@ impl Dev {
             if let Some(line) = self.seen.iter().find(|l| l.contains(words)) {
                 return line.clone();
             }
-            match self.lines.recv_timeout(SOON) {
+            match self.lines.recv_timeout(TEST_TIMEOUT) {
                 Ok(line) => self.seen.push(line),
                 Err(e) => panic!("{words:?} was never said ({e}):\n{}", self.seen.join("\n")),
             }
@@ -91,7 +91,7 @@ fn dev_starts_answers_ends_and_finds_its_state_again() {
 
     for (dc, port) in [("dc1", dns_port), ("dc2", dns_port + 1)] {
         for target in ["dc1", "dc2"] {
-            wait(&format!("web of {target} from {dc}"), SOON, || {
+            wait(&format!("web of {target} from {dc}"), TEST_TIMEOUT, || {
                 let reply = dns::query(port, &format!("web.service.{target}.consul."), RecordType::SRV)?;
                 if reply.ports().len() == 2 { Ok(()) } else { Err(format!("{reply:?}")) }
             });
@@ -101,13 +101,13 @@ fn dev_starts_answers_ends_and_finds_its_state_again() {
     // The printed example: a service of the other datacenter, through the gateways.
     let line = dev.expect("by way of the gateways");
     let port = line.split("+short):").nth(1).and_then(|rest| rest.split(' ').next()).unwrap();
-    let at = wait("a virtual address", SOON, || {
+    let at = wait("a virtual address", TEST_TIMEOUT, || {
         match dns::query(dns_port, "web.service.dc2.consul.", RecordType::A)?.answers.as_slice() {
             [RData::A(a)] if !a.0.to_string().starts_with("127.0.0.") => Ok(a.0),
             other => Err(format!("{other:?}")),
         }
     });
-    let mut stream = wait("a connection", SOON, || {
+    let mut stream = wait("a connection", TEST_TIMEOUT, || {
         std::net::TcpStream::connect((at, port.parse::<u16>().unwrap())).map_err(|e| e.to_string())
     });
     stream.write_all(b"GET / HTTP/1.0\r\n\r\n").unwrap();
@@ -150,7 +150,7 @@ fn dev_starts_answers_ends_and_finds_its_state_again() {
 
     let mut dev = Dev::start(&dir, http_port, dns_port, base, "2");
     dev.expect("linked with 1 other datacenter");
-    wait("the kept key", SOON, || {
+    wait("the kept key", TEST_TIMEOUT, || {
         let answer = http::request(http_port, "GET", "/v1/kv/kept?dc=dc2&raw", b"").ok()?;
         if answer.text() == "yes" { Ok(()) } else { Err(answer.text()) }
     });

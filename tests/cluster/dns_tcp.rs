@@ -4,14 +4,14 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
-use causeway_testkit::harness::{Dir, Node, Part, SOON, wait};
+use causeway_testkit::harness::{Dir, Node, NodeKind, TEST_TIMEOUT, wait};
 use hickory_proto::op::{Message, MessageType, OpCode, Query};
 use hickory_proto::rr::{Name, RecordType};
 use serde_json::{Value, json};
 
 fn open(node: &Node) -> TcpStream {
     let stream = TcpStream::connect(SocketAddr::from(([127, 0, 0, 1], node.dns))).unwrap();
-    stream.set_read_timeout(Some(SOON)).unwrap();
+    stream.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
     stream
 }
 
@@ -51,10 +51,10 @@ fn write(node: &Node, dns: &Value) {
 #[test]
 fn idle_connections_keep_nobody_from_being_answered() {
     let dir = Dir::new("dns-tcp");
-    let mut node = Node::new("one", "dc1", Part::Server, &dir.0);
+    let mut node = Node::new("one", "dc1", NodeKind::Server, &dir.0);
     write(&node, &json!({"tcp_max_connections_per_client": 40, "tcp_idle_timeout": "600s"}));
     node.start();
-    wait("an answer over UDP", SOON, || match node.dig("one.node.consul.", RecordType::A)? {
+    wait("an answer over UDP", TEST_TIMEOUT, || match node.dig("one.node.consul.", RecordType::A)? {
         reply if reply.answers.len() == 1 => Ok(()),
         reply => Err(format!("{reply:?}")),
     });
@@ -78,7 +78,7 @@ fn idle_connections_keep_nobody_from_being_answered() {
             assert_eq!(node.dig("one.node.consul.", RecordType::A).unwrap().answers.len(), 1, "UDP");
         }
     }
-    wait("the oldest to be closed", SOON, || {
+    wait("the oldest to be closed", TEST_TIMEOUT, || {
         let open = idle.iter_mut().filter_map(|s| (!closed(s)).then_some(())).count();
         if open < 40 { Ok(()) } else { Err(format!("{open} are open")) }
     });
@@ -87,7 +87,7 @@ fn idle_connections_keep_nobody_from_being_answered() {
     let metrics = node.get("/v1/agent/metrics?format=prometheus").text();
     assert!(metrics.contains("causeway_dns_tcp_closed_for_others_total"), "{metrics}");
     // An incomplete query times out early; a connection without one has its 600 s.
-    wait("those with half a question to be closed", SOON, || {
+    wait("those with half a question to be closed", TEST_TIMEOUT, || {
         if closed(&mut idle[398]) { Ok(()) } else { Err("open".into()) }
     });
     assert!(!closed(&mut idle[399]));
@@ -95,7 +95,7 @@ fn idle_connections_keep_nobody_from_being_answered() {
     // The connection still works, also for a query in two chunks.
     let query = question(399);
     idle[399].write_all(&query[..9]).unwrap();
-    causeway_testkit::harness::pause();
+    causeway_testkit::harness::poll_delay();
     idle[399].write_all(&query[9..]).unwrap();
     assert_eq!(answer(&mut idle[399]), Ok(399));
     drop(idle);

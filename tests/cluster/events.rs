@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use causeway_testkit::harness::{Federation, Node, Part, SOON, wait};
+use causeway_testkit::harness::{Federation, Node, NodeKind, TEST_TIMEOUT, wait};
 use serde_json::{Value, json};
 
 fn received_events(node: &Node, name: &str) -> Vec<Value> {
@@ -19,7 +19,7 @@ fn of<'a>(federation: &'a Federation, dc: &'a str) -> impl Iterator<Item = &'a N
 fn all_hear<'a>(nodes: impl Iterator<Item = &'a Node>, name: &str, id: &Value) -> Duration {
     let began = Instant::now();
     for node in nodes {
-        wait(&format!("{} to hear {name}", node.name), SOON, || match received_events(node, name).as_slice() {
+        wait(&format!("{} to hear {name}", node.name), TEST_TIMEOUT, || match received_events(node, name).as_slice() {
             [one] if one["ID"] == *id => Ok(()),
             other => Err(format!("{other:?}")),
         });
@@ -79,9 +79,9 @@ fn events_are_heard_where_they_are_fired() {
     let end = fire(there, "end", "");
     all_hear(of(&federation, "dc2"), "end", &end["ID"]);
     all_hear(std::iter::once(there), "meant", &meant["ID"]);
-    nobody_heard(of(&federation, "dc2").filter(|n| n.part != Part::Agent), "meant");
+    nobody_heard(of(&federation, "dc2").filter(|n| n.role != NodeKind::Agent), "meant");
     all_hear(std::iter::once(federation.node("dc2-gateway")), "gateway", &gateway["ID"]);
-    nobody_heard(of(&federation, "dc2").filter(|n| n.part != Part::Gateway), "gateway");
+    nobody_heard(of(&federation, "dc2").filter(|n| n.role != NodeKind::Gateway), "gateway");
     nobody_heard(of(&federation, "dc2"), "not");
     nobody_heard(of(&federation, "dc2"), "nor");
 
@@ -131,7 +131,7 @@ fn events_are_heard_where_they_are_fired() {
 
     // A datacenter refuses events unless it exports them.
     let export = |rules: Value| {
-        for node in of(&federation, "dc2").filter(|n| n.part == Part::Server) {
+        for node in of(&federation, "dc2").filter(|n| n.role == NodeKind::Server) {
             node.edit_config(|config| config["exports"] = rules.clone());
             node.put("/v1/agent/reload", "").ok().unwrap();
         }

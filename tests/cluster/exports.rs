@@ -3,13 +3,13 @@
 
 use std::time::Instant;
 
-use causeway_testkit::harness::{Federation, Node, Part, SOON, wait};
+use causeway_testkit::harness::{Federation, Node, NodeKind, TEST_TIMEOUT, wait};
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
 use serde_json::{Value, json};
 
 fn set(federation: &Federation, dc: &str, key: &str, value: &Value) {
-    for node in federation.nodes.iter().filter(|n| n.dc == dc && n.part == Part::Server) {
+    for node in federation.nodes.iter().filter(|n| n.dc == dc && n.role == NodeKind::Server) {
         let mut config: Value = serde_json::from_slice(&std::fs::read(node.dir.join("config.json")).unwrap()).unwrap();
         config[key] = value.clone();
         node.write_config(&config);
@@ -17,7 +17,7 @@ fn set(federation: &Federation, dc: &str, key: &str, value: &Value) {
 }
 
 fn reload(federation: &Federation, dc: &str) {
-    for node in federation.nodes.iter().filter(|n| n.dc == dc && n.part == Part::Server) {
+    for node in federation.nodes.iter().filter(|n| n.dc == dc && n.role == NodeKind::Server) {
         node.put("/v1/agent/reload", "").ok().unwrap();
     }
 }
@@ -45,12 +45,12 @@ fn a_datacenter_sees_what_is_exported_to_it_and_no_more() {
 
     // Without exports everything is open, as in Consul, and the command says so.
     for (name, port) in [("web", 81), ("db", 82)] {
-        wait("the hub's services", SOON, || match ports(child, &format!("{name}.service.dc1.consul."))? {
+        wait("the hub's services", TEST_TIMEOUT, || match ports(child, &format!("{name}.service.dc1.consul."))? {
             found if found == [port] => Ok(()),
             found => Err(format!("{found:?}")),
         });
     }
-    wait("the other child's service", SOON, || match ports(child, "web.service.dc3.consul.")? {
+    wait("the other child's service", TEST_TIMEOUT, || match ports(child, "web.service.dc3.consul.")? {
         found if found == [91] => Ok(()),
         found => Err(format!("{found:?}")),
     });
@@ -70,14 +70,14 @@ fn a_datacenter_sees_what_is_exported_to_it_and_no_more() {
     // DNS: views of services that are no longer exported end, others continue.
     let began = Instant::now();
     for gone in ["db.service.dc1.consul.", "web.service.dc3.consul."] {
-        wait("the views of what is not exported to end", SOON, || {
+        wait("the views of what is not exported to end", TEST_TIMEOUT, || {
             let reply = child.dig(gone, RecordType::SRV)?;
             if reply.code == ResponseCode::NXDomain { Ok(()) } else { Err(format!("{reply:?}")) }
         });
     }
 
     println!("views lost their rights within {:?} of the reload", began.elapsed());
-    wait("the view of what is exported", SOON, || match ports(child, "web.service.dc1.consul.")? {
+    wait("the view of what is exported", TEST_TIMEOUT, || match ports(child, "web.service.dc1.consul.")? {
         found if found == [81] => Ok(()),
         found => Err(format!("{found:?}")),
     });
@@ -87,15 +87,15 @@ fn a_datacenter_sees_what_is_exported_to_it_and_no_more() {
         let members = of.get("/v1/agent/members?wan=1").json().unwrap();
         members.as_array().unwrap().iter().filter(|m| m["Name"].as_str().unwrap().ends_with(".dc1")).count()
     };
-    wait("the hub's servers to be forgotten", SOON, || match servers(child) {
+    wait("the hub's servers to be forgotten", TEST_TIMEOUT, || match servers(child) {
         0 => Ok(()),
         found => Err(format!("{found}")),
     });
-    wait("the hub to know its own", SOON, || match servers(hub) {
+    wait("the hub to know its own", TEST_TIMEOUT, || match servers(hub) {
         1 => Ok(()),
         found => Err(format!("{found}")),
     });
-    wait("the hub's catalog to be forgotten", SOON, || {
+    wait("the hub's catalog to be forgotten", TEST_TIMEOUT, || {
         let listed = child.try_cli(&["federation", "status", "-format=json"]).1;
         let datacenters: Value = serde_json::from_str(&listed).map_err(|_| listed)?;
         let hub_there =
@@ -169,7 +169,7 @@ fn a_datacenter_sees_what_is_exported_to_it_and_no_more() {
     reload(&federation, "dc1");
     let woken = waiter.join().unwrap().json().unwrap();
     assert_eq!(woken.as_array().map(Vec::len), Some(1), "{woken}");
-    wait("db by DNS", SOON, || match ports(child, "db.service.dc1.consul.")? {
+    wait("db by DNS", TEST_TIMEOUT, || match ports(child, "db.service.dc1.consul.")? {
         found if found == [82] => Ok(()),
         found => Err(format!("{found:?}")),
     });
@@ -196,7 +196,7 @@ fn a_datacenter_sees_what_is_exported_to_it_and_no_more() {
     let done = |answers: &[(u16, String)]| answers.iter().filter(|(code, _)| *code == 200).count();
 
     // Background calls of dc3 count as well, so a whole burst may be refused.
-    let answers = wait("a call of dc3 to be let through", SOON, || {
+    let answers = wait("a call of dc3 to be let through", TEST_TIMEOUT, || {
         let begun = Instant::now();
         let answers = burst(other);
         let max = 2 + usize::try_from(begun.elapsed().as_secs()).unwrap();
@@ -205,7 +205,7 @@ fn a_datacenter_sees_what_is_exported_to_it_and_no_more() {
     });
     assert!(answers.iter().any(|(_, text)| text.contains("1 calls a second (exports.rate)")), "{answers:?}");
     assert_eq!(done(&burst(child)), 30);
-    wait("another call, in a while", SOON, || other.get("/v1/kv/shared/a?raw&dc=dc1").ok().map(drop));
+    wait("another call, in a while", TEST_TIMEOUT, || other.get("/v1/kv/shared/a?raw&dc=dc1").ok().map(drop));
 
     // An invalid rule is refused and changes nothing.
     set(&federation, "dc1", "exports", &json!([{"to": "dc2", "service": ["web"]}]));
@@ -236,7 +236,7 @@ fn ruling_is_refused_to_other_datacenters() {
     assert_eq!(one.put("/v1/kv/a?dc=dc2", "data goes on").text(), "true");
     assert_eq!((keys(one, "dc1"), keys(one, "dc2")), (Some(1), None));
     // A member that does not answer within two seconds is reported as failed. A repeated installation changes nothing.
-    wait("its own key", SOON, || install(one).ok());
+    wait("its own key", TEST_TIMEOUT, || install(one).ok());
     assert_eq!((keys(one, "dc1"), keys(two, "dc2")), (Some(2), Some(1)), "and no other");
     let peers = one.get("/v1/operator/raft/configuration?dc=dc2").json().unwrap();
     let address = peers["Servers"][0]["Address"].as_str().unwrap().to_owned();
@@ -268,13 +268,13 @@ fn ruling_is_refused_to_other_datacenters() {
     let rules = json!([{"to": "dc1", "services": ["*"], "kv": ["*"]}, {"to": "dc1", "methods": ["keyring"]}]);
     set(&federation, "dc2", "exports", &rules);
     reload(&federation, "dc2");
-    wait("the keys of dc2", SOON, || match keys(one, "dc2") {
+    wait("the keys of dc2", TEST_TIMEOUT, || match keys(one, "dc2") {
         Some(1) => Ok(()),
         other => Err(format!("{other:?}")),
     });
 
     // The export allows reading only, so keys are still installed in the own datacenter alone.
-    wait("its own key again", SOON, || install(one).ok());
+    wait("its own key again", TEST_TIMEOUT, || install(one).ok());
     assert_eq!(send("GET", "/v1/snapshot?dc=dc2", "").0, 403);
     assert_eq!(keys(two, "dc2"), Some(1), "nothing was changed there");
     let listed = two.try_cli(&["federation", "exports"]).1;

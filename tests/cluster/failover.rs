@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use causeway_testkit::harness::{Federation, Node, Part, SOON, http, printed, wait};
+use causeway_testkit::harness::{Federation, Node, NodeKind, TEST_TIMEOUT, http, printed, wait};
 use causeway_testkit::wan::Wan;
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
@@ -26,7 +26,7 @@ fn a_prepared_query_goes_to_the_other_datacenter() {
     let id = created["ID"].as_str().unwrap().to_owned();
 
     // Healthy only in dc2: found by name and by ID, and the response names the datacenter.
-    let found = wait("the instance at the other datacenter", SOON, || {
+    let found = wait("the instance at the other datacenter", TEST_TIMEOUT, || {
         let found = here.get("/v1/query/geo/execute").json()?;
         if found["Nodes"].as_array().is_some_and(|nodes| nodes.len() == 1) { Ok(found) } else { Err(found.to_string()) }
     });
@@ -35,7 +35,7 @@ fn a_prepared_query_goes_to_the_other_datacenter() {
 
     // Each execution asks dc2, and skips it if it takes longer than two seconds.
     for (agent, path) in [(here, format!("/v1/query/{id}/execute")), (there, "/v1/query/geo/execute?dc=dc1".into())] {
-        wait(&path, SOON, || match agent.get(&path).json()? {
+        wait(&path, TEST_TIMEOUT, || match agent.get(&path).json()? {
             found if found["Datacenter"] == "dc2" => Ok(()),
             found => Err(found.to_string()),
         });
@@ -47,7 +47,7 @@ fn a_prepared_query_goes_to_the_other_datacenter() {
 
     // With a healthy local instance, this datacenter answers.
     here.put("/v1/agent/service/register", r#"{"Name":"web","Port":82,"Tags":["a"]}"#).ok().unwrap();
-    wait("the instance of this datacenter", SOON, || {
+    wait("the instance of this datacenter", TEST_TIMEOUT, || {
         let found = here.get("/v1/query/geo/execute").json()?;
         if found["Datacenter"] == "dc1" && found["Failovers"] == 0 { Ok(()) } else { Err(found.to_string()) }
     });
@@ -61,7 +61,7 @@ fn a_prepared_query_goes_to_the_other_datacenter() {
     let here = federation.agent("dc1");
     let cut = here.dig("geo.query.consul.", RecordType::SRV).unwrap();
     assert_eq!(cut.code, ResponseCode::ServFail, "{cut:?}");
-    let empty = wait("the reason", SOON, || match here.get("/v1/query/geo/execute").ok()? {
+    let empty = wait("the reason", TEST_TIMEOUT, || match here.get("/v1/query/geo/execute").ok()? {
         empty if empty.header("x-causeway-reason") == Some("unreachable") => Ok(empty),
         other => Err(format!("{:?} {}", other.headers, other.text())),
     });
@@ -83,7 +83,7 @@ fn set(agent: &causeway_testkit::harness::Node, verb: &str) {
 
 /// Waits until a name resolves to these ports.
 fn answers(agent: &causeway_testkit::harness::Node, name: &str, ports: &[u16]) {
-    wait(&format!("{name} to answer {ports:?}"), SOON, || {
+    wait(&format!("{name} to answer {ports:?}"), TEST_TIMEOUT, || {
         let reply = agent.dig(name, RecordType::SRV)?;
         if reply.ports() == ports { Ok(()) } else { Err(format!("{:?} {:?}", reply.code, reply.ports())) }
     });
@@ -117,14 +117,14 @@ fn plain_names_fall_over_and_come_back() {
     assert_eq!(written, (true, "Config entry written: service-resolver/web\n".to_owned()));
 
     for agent in [here, there] {
-        wait("the definition at both datacenters", SOON, || {
+        wait("the definition at both datacenters", TEST_TIMEOUT, || {
             let entry = agent.get("/v1/config/service-resolver/web").json()?;
             if entry["Failover"] == json!({"*": {"Nearest": true}}) { Ok(()) } else { Err(entry.to_string()) }
         });
     }
 
     // The age refers to a complete copy; single entries can be read slightly earlier.
-    let copy = wait("the age of the copy", SOON, || match there.get("/v1/config/service-resolver").ok()? {
+    let copy = wait("the age of the copy", TEST_TIMEOUT, || match there.get("/v1/config/service-resolver").ok()? {
         copy if copy.header("x-causeway-replication-age-ms").is_some() => Ok(copy),
         other => Err(format!("{other:?}")),
     });
@@ -133,7 +133,7 @@ fn plain_names_fall_over_and_come_back() {
 
     // Once the agents have the entry, responses name their datacenter.
     for agent in [here, there] {
-        wait("the definition at the agent", SOON, || {
+        wait("the definition at the agent", TEST_TIMEOUT, || {
             match agent.get("/v1/health/service/web?passing").header("x-causeway-datacenter") {
                 Some(dc) if dc == agent.dc => Ok(()),
                 other => Err(format!("{other:?}")),
@@ -145,7 +145,7 @@ fn plain_names_fall_over_and_come_back() {
     // A blocking client is told of the failover, and never of an empty list: dc2 has an instance all the time.
     let mut index = here.get("/v1/health/service/web?passing").index();
     let port = here.http;
-    let end = Instant::now() + SOON;
+    let end = Instant::now() + TEST_TIMEOUT;
     let blocked = std::thread::spawn(move || {
         loop {
             assert!(Instant::now() < end, "a blocking client is not told of the failover");
@@ -197,7 +197,7 @@ fn plain_names_fall_over_and_come_back() {
     answers(here, "web.service.consul.", &[81]);
     let back = began.elapsed();
     assert!(back >= HYSTERESIS, "{back:?}");
-    wait("the answer over HTTP", SOON, || {
+    wait("the answer over HTTP", TEST_TIMEOUT, || {
         match here.get("/v1/health/service/web?passing").header("x-causeway-datacenter") {
             Some("dc1") => Ok(()),
             other => Err(format!("{other:?}")),
@@ -207,7 +207,7 @@ fn plain_names_fall_over_and_come_back() {
     // The primary is unreachable: both datacenters keep the entries, and a write at dc2 fails with the reason.
     federation.node_mut("dc1-gateway").kill();
     let there = federation.agent("dc2");
-    wait("the refusal of a write without the primary", SOON, || {
+    wait("the refusal of a write without the primary", TEST_TIMEOUT, || {
         let refused = http::request(there.http, "DELETE", "/v1/config/service-resolver/web", b"");
         let text = refused.text();
         if refused.code == 500 && text.contains("primary datacenter \"dc1\"") { Ok(()) } else { Err(text) }
@@ -270,8 +270,8 @@ fn any_is_no_datacenter() {
 fn only_imported_datacenters_answer_for_a_service() {
     let mut federation = Federation::prepare("imports", 2, 1);
     let set_imports = |federation: &Federation, imports: serde_json::Value| {
-        federation.configure(|node| match node.part {
-            Part::Server if node.dc == "dc1" => json!({ "imports": imports }),
+        federation.configure(|node| match node.role {
+            NodeKind::Server if node.dc == "dc1" => json!({ "imports": imports }),
             _ => json!({}),
         });
     };
@@ -290,7 +290,7 @@ fn only_imported_datacenters_answer_for_a_service() {
     // The agent receives all entries together: once it uses this one, it would fail over for `web` as well.
     here.put("/v1/config", &entry.replace("web", "marker")).ok().unwrap();
     here.put("/v1/agent/service/register", r#"{"Name":"marker"}"#).ok().unwrap();
-    wait("the entries at the agent", SOON, || {
+    wait("the entries at the agent", TEST_TIMEOUT, || {
         let found = here.get("/v1/health/service/marker");
         found.header("x-causeway-datacenter").map(drop).ok_or_else(|| found.text())
     });

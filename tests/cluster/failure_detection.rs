@@ -7,7 +7,7 @@
 
 use std::time::{Duration, Instant};
 
-use causeway_testkit::harness::{self, Federation, Node, Part, SOON, wait};
+use causeway_testkit::harness::{self, Federation, Node, NodeKind, TEST_TIMEOUT, wait};
 use hickory_proto::rr::RecordType;
 use serde_json::json;
 
@@ -36,7 +36,7 @@ fn none_is_taken_for_dead_and_a_death_is_known_by_all_and_out_of_dns() {
     let pattern = federation.agent("dc1").config();
     let server = federation.node("dc1-server-1").serf;
     for n in 2..NODES {
-        let node = Node::new(&format!("agent-{n}"), "dc1", Part::Agent, &federation.dir.0);
+        let node = Node::new(&format!("agent-{n}"), "dc1", NodeKind::Agent, &federation.dir.0);
         let mut config = pattern.clone();
         node.set_identity(&mut config);
         config["retry_join"] = json!([format!("127.0.0.1:{server}")]);
@@ -47,7 +47,7 @@ fn none_is_taken_for_dead_and_a_death_is_known_by_all_and_out_of_dns() {
 
     federation.nodes.iter_mut().for_each(|node| node.launch("info"));
     for node in &federation.nodes {
-        wait(&format!("{} to see all", node.name), SOON, || {
+        wait(&format!("{} to see all", node.name), TEST_TIMEOUT, || {
             let members = node.get("/v1/agent/members").json()?;
             let alive = members.as_array().map_or(0, |m| m.iter().filter(|m| m["Status"] == 1).count());
             if alive == NODES { Ok(()) } else { Err(format!("{alive} of {NODES}")) }
@@ -59,7 +59,7 @@ fn none_is_taken_for_dead_and_a_death_is_known_by_all_and_out_of_dns() {
         Ok::<_, String>(answer.ports() == [1000 + n as u16])
     };
     for n in 2..2 + VICTIMS {
-        wait(&format!("of-{n} in DNS"), SOON, || dns(&federation, n)?.then_some(()).ok_or("not yet".into()));
+        wait(&format!("of-{n} in DNS"), TEST_TIMEOUT, || dns(&federation, n)?.then_some(()).ok_or("not yet".into()));
     }
 
     let minutes = std::env::var("MINUTES").ok().and_then(|text| text.parse::<u64>().ok());
@@ -74,7 +74,7 @@ fn none_is_taken_for_dead_and_a_death_is_known_by_all_and_out_of_dns() {
             println!("after {:?}: {line}", began.elapsed());
         }
         reports = wrong.len().max(reports);
-        harness::beat(Instant::now() + Duration::from_secs(1));
+        harness::pace_until(Instant::now() + Duration::from_secs(1));
     }
 
     println!("{NODES} agents for {length:?}: {} words about deaths, and none died", reports - before);
@@ -86,7 +86,7 @@ fn none_is_taken_for_dead_and_a_death_is_known_by_all_and_out_of_dns() {
         let mut named = true;
         let mut unaware: Vec<usize> =
             (0..federation.nodes.len()).filter(|i| federation.nodes[*i].child.is_some()).collect();
-        wait(&format!("all to know of {name}"), SOON, || {
+        wait(&format!("all to know of {name}"), TEST_TIMEOUT, || {
             while unaware.last().is_some_and(|i| listed(&federation.nodes[*i], &name) == Some(4)) {
                 unaware.pop();
             }
@@ -100,7 +100,7 @@ fn none_is_taken_for_dead_and_a_death_is_known_by_all_and_out_of_dns() {
     }
 
     // Control: the log lines that were not there above.
-    wait("the failures in the logs", SOON, || match accused(&federation).len() {
+    wait("the failures in the logs", TEST_TIMEOUT, || match accused(&federation).len() {
         n if n > reports => Ok(()),
         n => Err(format!("{n} lines, {reports} before")),
     });

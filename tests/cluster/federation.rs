@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use causeway_testkit::harness::{Federation, Node, Part, SOON, beat, causeway, http, wait};
+use causeway_testkit::harness::{Federation, Node, NodeKind, TEST_TIMEOUT, causeway, http, pace_until, wait};
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
 use serde_json::{Value, json};
@@ -70,10 +70,10 @@ fn answers_across_datacenters_follow_health() {
     here.register(federation.agent("dc1"), "web-1", "web");
 
     let dc1 = federation.agent("dc1");
-    wait_ports("the remote service by DNS", dc1, "web.service.dc2.consul.", &[one.port, two.port], SOON);
-    wait_ports("the local service by DNS", dc1, "web.service.consul.", &[here.port], SOON);
-    wait_ports("the other way round", federation.agent("dc2"), "web.service.dc1.consul.", &[here.port], SOON);
-    wait_ports("by tag", dc1, "t-web-2.web.service.dc2.consul.", &[two.port], SOON);
+    wait_ports("the remote service by DNS", dc1, "web.service.dc2.consul.", &[one.port, two.port], TEST_TIMEOUT);
+    wait_ports("the local service by DNS", dc1, "web.service.consul.", &[here.port], TEST_TIMEOUT);
+    wait_ports("the other way round", federation.agent("dc2"), "web.service.dc1.consul.", &[here.port], TEST_TIMEOUT);
+    wait_ports("by tag", dc1, "t-web-2.web.service.dc2.consul.", &[two.port], TEST_TIMEOUT);
     let node = dc1.lookup("dc2-agent.node.dc2.consul.", RecordType::A);
     assert_eq!(node.answers.len(), 1, "{node:?}");
     assert_eq!(dc1.lookup("nothing.service.dc2.consul.", RecordType::A).code, ResponseCode::NXDomain);
@@ -100,24 +100,24 @@ fn answers_across_datacenters_follow_health() {
 
     // A failing check removes the instance from DNS and `?passing`, locally and remotely.
     one.healthy.store(false, Ordering::Relaxed);
-    wait_ports("the failed instance to go from remote DNS", dc1, "web.service.dc2.consul.", &[two.port], SOON);
+    wait_ports("the failed instance to go from remote DNS", dc1, "web.service.dc2.consul.", &[two.port], TEST_TIMEOUT);
     let woken = waiter.join().unwrap();
     assert!(woken.index() > index, "woken at {} from {index}", woken.index());
-    wait("the failed instance to go from ?passing", SOON, || {
+    wait("the failed instance to go from ?passing", TEST_TIMEOUT, || {
         let found = dc1.get("/v1/health/service/web?dc=dc2&passing").json()?.as_array().map_or(0, Vec::len);
         if found == 1 { Ok(()) } else { Err(format!("{found} instances")) }
     });
 
     one.healthy.store(true, Ordering::Relaxed);
-    wait_ports("it to come back", dc1, "web.service.dc2.consul.", &[one.port, two.port], SOON);
+    wait_ports("it to come back", dc1, "web.service.dc2.consul.", &[one.port, two.port], TEST_TIMEOUT);
 
     // A killed agent's services are removed.
     federation.node_mut("dc2-agent").kill();
     let dc1 = federation.agent("dc1");
-    wait_ports("a killed agent's services to go", dc1, "web.service.dc2.consul.", &[], SOON);
+    wait_ports("a killed agent's services to go", dc1, "web.service.dc2.consul.", &[], TEST_TIMEOUT);
     federation.node_mut("dc2-agent").start();
     let dc1 = federation.agent("dc1");
-    wait_ports("them to come back with it", dc1, "web.service.dc2.consul.", &[one.port, two.port], SOON);
+    wait_ports("them to come back with it", dc1, "web.service.dc2.consul.", &[one.port, two.port], TEST_TIMEOUT);
 }
 
 /// A follower and then the leader of each datacenter are killed: local and remote reads continue, and so do writes.
@@ -126,26 +126,26 @@ fn killed_servers_cost_no_answers() {
     let mut federation = Federation::start("servers", 2, 3);
     let backend = Backend::start();
     backend.register(federation.agent("dc2"), "web-1", "web");
-    wait_ports("the service", federation.agent("dc1"), "web.service.dc2.consul.", &[backend.port], SOON);
+    wait_ports("the service", federation.agent("dc1"), "web.service.dc2.consul.", &[backend.port], TEST_TIMEOUT);
 
     for dc in ["dc1", "dc2"] {
         let leader = federation.leader(dc);
         let follower = federation
             .nodes
             .iter()
-            .find(|n| n.dc == dc && n.part == Part::Server && n.name != leader)
+            .find(|n| n.dc == dc && n.role == NodeKind::Server && n.name != leader)
             .map(|n| n.name.clone())
             .unwrap();
         federation.node_mut(&follower).kill();
         let agent = federation.agent(dc);
-        wait("reads and writes with a follower killed", SOON, || {
+        wait("reads and writes with a follower killed", TEST_TIMEOUT, || {
             agent.put("/v1/kv/a", "1").ok()?;
             agent.get("/v1/kv/a?raw").ok()?;
             agent.get("/v1/kv/a?raw&consistent").ok().map(|_| ())
         });
         assert_eq!(srv_ports(federation.agent("dc1"), "web.service.dc2.consul.").unwrap(), [backend.port]);
         federation.node_mut(&follower).start();
-        wait("the follower back among the voters", SOON, || {
+        wait("the follower back among the voters", TEST_TIMEOUT, || {
             let raft = federation.agent(dc).get("/v1/operator/raft/configuration").json()?;
             let voters = raft["Servers"].as_array().map_or(0, |s| s.iter().filter(|s| s["Voter"] == true).count());
             if voters == 3 { Ok(()) } else { Err(format!("{voters} voters")) }
@@ -155,11 +155,11 @@ fn killed_servers_cost_no_answers() {
         federation.node_mut(&leader).kill();
         assert_eq!(srv_ports(federation.agent("dc1"), "web.service.dc2.consul.").unwrap(), [backend.port]);
         let agent = federation.agent(dc);
-        wait("the next write with the leader killed", SOON, || agent.put("/v1/kv/b", "2").ok().map(|_| ()));
+        wait("the next write with the leader killed", TEST_TIMEOUT, || agent.put("/v1/kv/b", "2").ok().map(|_| ()));
         // A stale read may reach a server that does not have the write yet.
-        wait("a stale read of it", SOON, || agent.get("/v1/kv/b?raw&stale").ok().map(|_| ()));
+        wait("a stale read of it", TEST_TIMEOUT, || agent.get("/v1/kv/b?raw&stale").ok().map(|_| ()));
         let other = if dc == "dc1" { "dc2" } else { "dc1" };
-        wait("the other datacenter still asks this one", SOON, || {
+        wait("the other datacenter still asks this one", TEST_TIMEOUT, || {
             federation.agent(other).get(&format!("/v1/kv/b?raw&dc={dc}")).ok().map(|_| ())
         });
         federation.node_mut(&leader).start();
@@ -174,13 +174,13 @@ fn a_gateway_comes_back_by_itself() {
     let mut federation = Federation::start("gateway", 2, 1);
     let backend = Backend::start();
     backend.register(federation.agent("dc2"), "web-1", "web");
-    wait_ports("the service", federation.agent("dc1"), "web.service.dc2.consul.", &[backend.port], SOON);
+    wait_ports("the service", federation.agent("dc1"), "web.service.dc2.consul.", &[backend.port], TEST_TIMEOUT);
 
     for victim in ["dc1-gateway", "dc2-gateway"] {
         federation.node_mut(victim).kill();
         let dc1 = federation.agent("dc1");
         assert_eq!(srv_ports(dc1, "web.service.dc2.consul.").unwrap(), [backend.port], "DNS goes on from the view");
-        wait("a current read to fail clearly", SOON, || {
+        wait("a current read to fail clearly", TEST_TIMEOUT, || {
             let answer = dc1.get("/v1/kv/x?dc=dc2");
             let clear = answer.text().starts_with("Remote DC has no server currently reachable");
             if answer.code == 500 && clear { Ok(()) } else { Err(format!("{} {}", answer.code, answer.text())) }
@@ -188,12 +188,14 @@ fn a_gateway_comes_back_by_itself() {
         assert_eq!(srv_ports(dc1, "web.service.dc2.consul.").unwrap(), [backend.port]);
         federation.node_mut(victim).start();
         let dc1 = federation.agent("dc1");
-        wait("the gateway's own HTTP", SOON, || federation.node(victim).get("/v1/agent/self").ok().map(|_| ()));
-        wait("remote answers to come back", SOON, || {
+        wait("the gateway's own HTTP", TEST_TIMEOUT, || federation.node(victim).get("/v1/agent/self").ok().map(|_| ()));
+        wait("remote answers to come back", TEST_TIMEOUT, || {
             let answer = dc1.get("/v1/health/service/web?dc=dc2&passing").json()?;
             if answer.as_array().is_some_and(|a| a.len() == 1) { Ok(()) } else { Err(answer.to_string()) }
         });
-        wait("the other direction", SOON, || federation.agent("dc2").get("/v1/catalog/nodes?dc=dc1").ok().map(|_| ()));
+        wait("the other direction", TEST_TIMEOUT, || {
+            federation.agent("dc2").get("/v1/catalog/nodes?dc=dc1").ok().map(|_| ())
+        });
     }
 }
 
@@ -209,7 +211,7 @@ fn seen(federation: &Federation, by: &str, datacenter: &str) -> Result<(String, 
 #[test]
 fn a_datacenter_whose_only_gateway_restarts_is_unreachable_and_not_gone() {
     let mut federation = Federation::prepare("restarts", 2, 1);
-    for node in federation.nodes.iter().filter(|node| node.part == Part::Gateway) {
+    for node in federation.nodes.iter().filter(|node| node.role == NodeKind::Gateway) {
         let mut config = node.config();
         config.as_object_mut().unwrap().remove("leave_on_terminate");
         node.write_config(&config);
@@ -220,10 +222,10 @@ fn a_datacenter_whose_only_gateway_restarts_is_unreachable_and_not_gone() {
     let backend = Backend::start();
     backend.register(federation.agent("dc2"), "web-1", "web");
     let name = "web.service.dc2.consul.";
-    wait_ports("the service", federation.agent("dc1"), name, &[backend.port], SOON);
+    wait_ports("the service", federation.agent("dc1"), name, &[backend.port], TEST_TIMEOUT);
 
     let becomes = |federation: &Federation, state: &str, gateways: usize| {
-        wait(&format!("dc2 to be {state} with {gateways} gateways"), SOON, || {
+        wait(&format!("dc2 to be {state} with {gateways} gateways"), TEST_TIMEOUT, || {
             match seen(federation, "dc1-gateway", "dc2")? {
                 now if now == (state.to_owned(), gateways) => Ok(()),
                 now => Err(format!("{now:?}")),
@@ -233,8 +235,8 @@ fn a_datacenter_whose_only_gateway_restarts_is_unreachable_and_not_gone() {
 
     federation.node_mut("dc2-gateway").terminate();
     becomes(&federation, "unreachable", 1);
-    wait_ports("its last known answer", federation.agent("dc1"), name, &[backend.port], SOON);
-    wait("the refusal of what must be current", SOON, || {
+    wait_ports("its last known answer", federation.agent("dc1"), name, &[backend.port], TEST_TIMEOUT);
+    wait("the refusal of what must be current", TEST_TIMEOUT, || {
         let read = federation.agent("dc1").get("/v1/kv/there?dc=dc2");
         if read.text().contains("Remote DC has no server currently reachable") { Ok(()) } else { Err(read.text()) }
     });
@@ -246,7 +248,7 @@ fn a_datacenter_whose_only_gateway_restarts_is_unreachable_and_not_gone() {
     federation.add_gateway("dc2");
     federation.node_mut("dc2-gateway-2").start();
     becomes(&federation, "linked", 2);
-    wait("the second gateway to know the first", SOON, || {
+    wait("the second gateway to know the first", TEST_TIMEOUT, || {
         let members = federation.node("dc2-gateway-2").get("/v1/agent/members").json()?;
         let mut alive = members.as_array().into_iter().flatten().filter(|member| member["Status"] == 1);
         if alive.any(|member| member["Name"] == "dc2-gateway") { Ok(()) } else { Err(members.to_string()) }
@@ -270,7 +272,7 @@ fn the_record_of_a_gateway_that_is_gone_is_removed() {
     federation.nodes.iter_mut().for_each(Node::start);
     federation.settle();
     let known = |federation: &Federation, expected: &[&str]| {
-        wait("dc2 to know the gateways", SOON, || {
+        wait("dc2 to know the gateways", TEST_TIMEOUT, || {
             let datacenters = federation.node("dc2-gateway").get("/v1/federation/sites").ok()?.json()?;
             let dc1 = datacenters.as_array().into_iter().flatten().find(|dc| dc["Datacenter"] == "dc1");
             let gateways = dc1.map_or(&Value::Null, |dc| &dc["Gateways"]).as_array().into_iter().flatten();
@@ -294,7 +296,7 @@ fn the_record_of_a_gateway_that_is_gone_is_removed() {
     assert_eq!((unknown.code, unknown.text().contains("gateway dc1-gateway-3")), (404, true), "{}", unknown.text());
 
     federation.node_mut("dc1-gateway-2").kill();
-    wait("its death to be known, and its record to be removed", SOON, || {
+    wait("its death to be known, and its record to be removed", TEST_TIMEOUT, || {
         let (done, output) = remove(&federation, "dc1-gateway-2");
         if done { Ok(()) } else { Err(output) }
     });
@@ -327,7 +329,7 @@ fn no_acknowledged_write_is_lost() {
                         acknowledged.fetch_add(1, Ordering::Relaxed);
                     }
                     // Keeps writes in flight, but leaves the processor to the servers.
-                    beat(began + Duration::from_millis(8));
+                    pace_until(began + Duration::from_millis(8));
                 }
                 (w, done)
             })
@@ -335,7 +337,7 @@ fn no_acknowledged_write_is_lost() {
         .collect();
     let progress = |what: &str, more: u64| {
         let from = acknowledged.load(Ordering::Relaxed);
-        wait(what, SOON, || match acknowledged.load(Ordering::Relaxed) - from {
+        wait(what, TEST_TIMEOUT, || match acknowledged.load(Ordering::Relaxed) - from {
             n if n >= more => Ok(()),
             n => Err(format!("{n} writes")),
         });
@@ -347,7 +349,7 @@ fn no_acknowledged_write_is_lost() {
     federation.node_mut(&leader).start();
     progress("writes with it back", 50);
     let servers: Vec<String> =
-        federation.nodes.iter().filter(|n| n.part == Part::Server).map(|n| n.name.clone()).collect();
+        federation.nodes.iter().filter(|n| n.role == NodeKind::Server).map(|n| n.name.clone()).collect();
     for server in &servers {
         federation.node_mut(server).kill();
     }
@@ -360,7 +362,7 @@ fn no_acknowledged_write_is_lost() {
 
     for writer in writers {
         let (w, done) = writer.join().unwrap();
-        let stored = wait("all keys of a writer", SOON, || {
+        let stored = wait("all keys of a writer", TEST_TIMEOUT, || {
             federation.agent("dc1").get(&format!("/v1/kv/w{w}/?keys&consistent")).json()
         });
         let stored: std::collections::BTreeSet<&str> =

@@ -10,7 +10,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use causeway_testkit::harness::{
-    Federation, Node, Part, SOON, beat, causeway, http, is_borrowed, printed, run_cli, signal, wait,
+    Federation, Node, NodeKind, TEST_TIMEOUT, causeway, http, is_borrowed, pace_until, printed, run_cli, signal, wait,
 };
 use causeway_testkit::wan::Wan;
 use hickory_proto::rr::RecordType;
@@ -68,7 +68,7 @@ impl Load {
                 let mut failed = Vec::new();
                 let mut due = begun + every * client;
                 while !stop.load(Ordering::SeqCst) {
-                    beat(due);
+                    pace_until(due);
                     let at = begun.elapsed();
                     let answer = http::request(port, "GET", &path, b"");
                     answered.fetch_add(1, Ordering::SeqCst);
@@ -88,7 +88,7 @@ impl Load {
     fn goes_on_for(&self, time: Duration) {
         let more = usize::try_from(time.as_millis() / self.every.as_millis()).unwrap();
         let expected = self.answered.load(Ordering::SeqCst) + more;
-        wait("answers", SOON, || match self.answered.load(Ordering::SeqCst) {
+        wait("answers", TEST_TIMEOUT, || match self.answered.load(Ordering::SeqCst) {
             n if n >= expected => Ok(()),
             n => Err(format!("{n} of {expected}")),
         });
@@ -107,7 +107,7 @@ impl Load {
 #[test]
 fn an_outbound_only_datacenter_joins_and_stays_linked() {
     let mut federation = Federation::prepare("outbound", 2, 1);
-    federation.wait_for_servers();
+    federation.extend_rpc_timeouts();
     let runtime = runtime();
     let dir = federation.dir.0.clone();
     let wan = before(&runtime, federation.node("dc1-gateway"));
@@ -119,13 +119,13 @@ fn an_outbound_only_datacenter_joins_and_stays_linked() {
     for node in federation.nodes.iter_mut().filter(|n| n.dc == "dc1") {
         node.start();
     }
-    wait("dc1", SOON, || {
+    wait("dc1", TEST_TIMEOUT, || {
         let nodes = federation.agent("dc1").get("/v1/catalog/nodes").ok()?.json()?;
         if nodes.as_array().is_some_and(|n| n.len() == 3) { Ok(()) } else { Err(nodes.to_string()) }
     });
-    wait("a write", SOON, || federation.agent("dc1").put("/v1/kv/load", "there").ok().map(|_| ()));
+    wait("a write", TEST_TIMEOUT, || federation.agent("dc1").put("/v1/kv/load", "there").ok().map(|_| ()));
 
-    federation.node("dc1-gateway").serves("");
+    federation.node("dc1-gateway").wait_until_serving("");
 
     let addr = format!("-http-addr=127.0.0.1:{}", federation.node("dc1-gateway").http);
     let created = run_cli(&["federation", "token", "create", &addr, "--datacenter", "dc2"]);
@@ -144,7 +144,9 @@ fn an_outbound_only_datacenter_joins_and_stays_linked() {
     let limits = json!({"rpc_client_timeout": "120s"});
     let alone = json!({"server": true, "bootstrap_expect": 1, "limits": limits});
     server.start_joined(&out.join("server/server.json"), serf, &alone);
-    wait("dc2 to have a leader", SOON, || federation.node("dc2-server-1").put("/v1/kv/load", "there").ok().map(|_| ()));
+    wait("dc2 to have a leader", TEST_TIMEOUT, || {
+        federation.node("dc2-server-1").put("/v1/kv/load", "there").ok().map(|_| ())
+    });
 
     let gateway = federation.node_mut("dc2-gateway");
     let only_out = json!({"gateway": {"lan_port": gateway.lan, "listen": "none"}, "limits": limits});
@@ -155,11 +157,11 @@ fn an_outbound_only_datacenter_joins_and_stays_linked() {
         let answer = node.get(&format!("/v1/kv/load?raw&dc={dc}"));
         if answer.text() == "there" { Ok(()) } else { Err(format!("{} {}", answer.code, answer.text())) }
     };
-    wait("dc2 to be asked", SOON, || answers(here, "dc2"));
-    wait("dc2 to ask", SOON, || answers(there, "dc1"));
+    wait("dc2 to be asked", TEST_TIMEOUT, || answers(here, "dc2"));
+    wait("dc2 to ask", TEST_TIMEOUT, || answers(there, "dc1"));
 
     for (node, name) in [(here, "dc2-server-1.node.dc2.consul."), (there, "dc1-agent.node.dc1.consul.")] {
-        wait("DNS of the other datacenter", SOON, || match node.dig(name, RecordType::A)?.answers.len() {
+        wait("DNS of the other datacenter", TEST_TIMEOUT, || match node.dig(name, RecordType::A)?.answers.len() {
             1 => Ok(()),
             n => Err(format!("{n} answers for {name}")),
         });
@@ -168,13 +170,15 @@ fn an_outbound_only_datacenter_joins_and_stays_linked() {
     let both = [(here.http, "dc2"), (there.http, "dc1")];
     let every = Duration::from_millis(40);
     // The link has been used, so that its round trip is measured, and a standby exists.
-    wait("a TCP link that stands by", SOON, || if wan.tcp_connections() > 0 { Ok(()) } else { Err("none".into()) });
+    wait("a TCP link that stands by", TEST_TIMEOUT, || {
+        if wan.tcp_connections() > 0 { Ok(()) } else { Err("none".into()) }
+    });
     let load = Load::start(&both, every);
     load.goes_on_for(Duration::from_secs(1));
 
     // The connection survives each time. If a gateway was starved of processor time, its peer dials again; then try once more.
     for _ in 0..3 {
-        wait("the connection to outlive a change of its port", SOON, || {
+        wait("the connection to outlive a change of its port", TEST_TIMEOUT, || {
             load.goes_on_for(Duration::from_millis(600));
             let before = wan.handshakes();
             wan.rebind();
@@ -189,7 +193,7 @@ fn an_outbound_only_datacenter_joins_and_stays_linked() {
     let load = Load::start(&both, every);
     load.goes_on_for(Duration::from_millis(500));
     wan.blackout(true);
-    beat(Instant::now() + Duration::from_secs(3));
+    pace_until(Instant::now() + Duration::from_secs(3));
     wan.blackout(false);
     load.goes_on_for(Duration::from_secs(4));
     load.unharmed("blackout of 3 s");
@@ -197,7 +201,7 @@ fn an_outbound_only_datacenter_joins_and_stays_linked() {
     let load = Load::start(&both, every);
     load.goes_on_for(Duration::from_millis(500));
     wan.block_udp(true);
-    wait("TCP", SOON, || match path(federation.node("dc2-gateway"), "dc1") {
+    wait("TCP", TEST_TIMEOUT, || match path(federation.node("dc2-gateway"), "dc1") {
         p if p == "tcp" => Ok(()),
         p => Err(p),
     });
@@ -205,7 +209,7 @@ fn an_outbound_only_datacenter_joins_and_stays_linked() {
     load.goes_on_for(Duration::from_millis(500));
     load.unharmed("UDP dies in mid-session");
     wan.block_udp(false);
-    wait("QUIC again", SOON, || match path(federation.node("dc2-gateway"), "dc1") {
+    wait("QUIC again", TEST_TIMEOUT, || match path(federation.node("dc2-gateway"), "dc1") {
         p if p == "quic" => Ok(()),
         p => Err(p),
     });
@@ -219,7 +223,7 @@ fn spoke(name: &str, runtime: &Runtime) -> (Federation, Wan) {
 /// As [`spoke`], with a change of the block `gateway` of dc1.
 fn spoke_with(name: &str, runtime: &Runtime, more: impl FnOnce(&mut Value)) -> (Federation, Wan) {
     let mut federation = Federation::prepare(name, 2, 1);
-    federation.wait_for_servers();
+    federation.extend_rpc_timeouts();
     let wan = before(runtime, federation.node("dc1-gateway"));
     let addr = wan.addr.to_string();
     federation.node("dc1-gateway").edit_config(|c| {
@@ -234,7 +238,7 @@ fn spoke_with(name: &str, runtime: &Runtime, more: impl FnOnce(&mut Value)) -> (
         node.start();
     }
     for dc in ["dc1", "dc2"] {
-        wait("a write", SOON, || federation.agent(dc).put("/v1/kv/load", "there").ok().map(|_| ()));
+        wait("a write", TEST_TIMEOUT, || federation.agent(dc).put("/v1/kv/load", "there").ok().map(|_| ()));
     }
     (federation, wan)
 }
@@ -247,14 +251,14 @@ fn datacenters_link_without_udp_and_refuse_impostors() {
     wan.block_udp(true);
     federation.node_mut("dc2-gateway").start();
     for (from, to) in [("dc1", "dc2"), ("dc2", "dc1")] {
-        wait("an answer", SOON, || {
+        wait("an answer", TEST_TIMEOUT, || {
             let answer = federation.agent(from).get(&format!("/v1/kv/load?raw&dc={to}"));
             if answer.text() == "there" { Ok(()) } else { Err(format!("{} {}", answer.code, answer.text())) }
         });
     }
 
     for (gateway, to) in [("dc2-gateway", "dc1"), ("dc1-gateway", "dc2")] {
-        wait("TCP to be shown", SOON, || match path(federation.node(gateway), to) {
+        wait("TCP to be shown", TEST_TIMEOUT, || match path(federation.node(gateway), to) {
             p if p == "tcp" => Ok(()),
             p => Err(p),
         });
@@ -271,7 +275,7 @@ fn datacenters_link_without_udp_and_refuse_impostors() {
     }
     let base = federation.node("dc2-gateway").config();
     for (name, dc, certs) in [("liar", "dc3", dir.join("certs")), ("stranger", "dc2", foreign)] {
-        let mut impostor = Node::new(name, dc, Part::Gateway, &dir);
+        let mut impostor = Node::new(name, dc, NodeKind::Gateway, &dir);
         let mut config = base.clone();
         config["node_name"] = json!(name);
         config["datacenter"] = json!(dc);
@@ -287,7 +291,7 @@ fn datacenters_link_without_udp_and_refuse_impostors() {
         let dials = wan.handshakes();
         impostor.start();
         // The impostor either refuses to start or keeps dialling.
-        wait("the impostor to try", SOON, || {
+        wait("the impostor to try", TEST_TIMEOUT, || {
             let over = impostor.child.as_mut().is_some_and(|c| c.try_wait().unwrap().is_some());
             if over || wan.handshakes() >= dials + 3 { Ok(over) } else { Err(format!("{}", wan.handshakes())) }
         });
@@ -307,7 +311,7 @@ fn one_of_two_gateways_killed_fails_no_read() {
     let runtime = runtime();
     let (mut federation, wan) = spoke("two", &runtime);
     // A second gateway of dc1, behind a WAN emulator of its own.
-    let second = Node::new("dc1-second", "dc1", Part::Gateway, &federation.dir.0);
+    let second = Node::new("dc1-second", "dc1", NodeKind::Gateway, &federation.dir.0);
     let other = before(&runtime, &second);
     let mut config = federation.node("dc1-gateway").config();
     second.set_identity(&mut config);
@@ -319,13 +323,13 @@ fn one_of_two_gateways_killed_fails_no_read() {
     federation.nodes.push(second);
     federation.node_mut("dc1-second").start();
     federation.node_mut("dc2-gateway").start();
-    wait("links to both", SOON, || {
+    wait("links to both", TEST_TIMEOUT, || {
         // dc2 learns of the second gateway from the first.
         if other.tcp_connections() > 0 && wan.tcp_connections() > 0 { Ok(()) } else { Err("not yet".into()) }
     });
 
     let there = federation.agent("dc2").http;
-    wait("an answer", SOON, || match http::request(there, "GET", "/v1/kv/load?raw&dc=dc1", b"").text() {
+    wait("an answer", TEST_TIMEOUT, || match http::request(there, "GET", "/v1/kv/load?raw&dc=dc1", b"").text() {
         t if t == "there" => Ok(()),
         t => Err(t),
     });
@@ -341,7 +345,7 @@ const BEHIND_ONE: [&str; 2] = ["dc1-gateway", "dc1-gateway-2"];
 
 fn both_linked(federation: &Federation, transport: &str) {
     for name in BEHIND_ONE {
-        wait(&format!("a link to {name}"), SOON, || match path(federation.node(name), "dc2") {
+        wait(&format!("a link to {name}"), TEST_TIMEOUT, || match path(federation.node(name), "dc2") {
             path if path == transport => Ok(()),
             path => Err(path),
         });
@@ -357,7 +361,7 @@ fn behind_one_address(name: &str, runtime: &Runtime, drain_time: &str) -> (Feder
     both_linked(&federation, "quic");
     let both = [("dc1", "dc2"), ("dc2", "dc1")].map(|(from, to)| (federation.agent(from).http, to));
     for (port, dc) in both {
-        wait("an answer", SOON, || {
+        wait("an answer", TEST_TIMEOUT, || {
             http::request(port, "GET", &format!("/v1/kv/load?raw&dc={dc}"), b"").ok().map(|_| ())
         });
     }
@@ -376,8 +380,8 @@ fn gateways_behind_one_address_restarted_in_turn_fail_no_read() {
     for (stops, stays) in [(0, 1), (1, 0)] {
         load.goes_on_for(Duration::from_millis(500));
         federation.node_mut(BEHIND_ONE[stops]).terminate();
-        beat(Instant::now() + Duration::from_secs(1));
-        wan.lead_to(port_of(federation.node(BEHIND_ONE[stays])));
+        pace_until(Instant::now() + Duration::from_secs(1));
+        wan.set_target(port_of(federation.node(BEHIND_ONE[stays])));
         federation.node_mut(BEHIND_ONE[stops]).start();
         both_linked(&federation, "quic");
     }
@@ -394,8 +398,12 @@ fn a_gateway_killed_behind_one_address_fails_no_read_over_tcp() {
     both_linked(&federation, "tcp");
     let dials = wan.tcp_connections();
     federation.node_mut(BEHIND_ONE[0]).kill();
-    wait("a dial to each", SOON, || if wan.tcp_connections() >= dials + 2 { Ok(()) } else { Err("none".into()) });
-    wan.lead_to(port_of(federation.node(BEHIND_ONE[1])));
+    wait(
+        "a dial to each",
+        TEST_TIMEOUT,
+        || if wan.tcp_connections() >= dials + 2 { Ok(()) } else { Err("none".into()) },
+    );
+    wan.set_target(port_of(federation.node(BEHIND_ONE[1])));
     load.goes_on_for(Duration::from_secs(2));
     load.unharmed("the gateway that carried all links killed");
 }
@@ -407,13 +415,13 @@ fn a_gateway_that_stops_fails_health_checks_first_and_goes_on_forwarding() {
     let (mut federation, wan, load) = behind_one_address("lame", &runtime, "1h");
     let [stops, stays] = BEHIND_ONE.map(|name| federation.node(name));
     signal(stops.child.as_ref().unwrap(), "TERM");
-    wait("the health check to fail", SOON, || match TcpStream::connect(port_of(stops)) {
+    wait("the health check to fail", TEST_TIMEOUT, || match TcpStream::connect(port_of(stops)) {
         Ok(_) => Err("it accepts connections".into()),
         Err(_) => Ok(()),
     });
     load.goes_on_for(Duration::from_secs(2));
     both_linked(&federation, "quic");
-    wan.lead_to(port_of(stays));
+    wan.set_target(port_of(stays));
     load.goes_on_for(Duration::from_secs(1));
     // The second signal.
     federation.node_mut(BEHIND_ONE[0]).terminate();
@@ -432,7 +440,7 @@ fn a_changed_public_address_fails_no_read() {
     let new = before(&runtime, gateway);
     let both = [("dc1", "dc2"), ("dc2", "dc1")].map(|(from, to)| (federation.agent(from).http, to));
     for (port, dc) in both {
-        wait("an answer", SOON, || {
+        wait("an answer", TEST_TIMEOUT, || {
             http::request(port, "GET", &format!("/v1/kv/load?raw&dc={dc}"), b"").ok().map(|_| ())
         });
     }
@@ -440,12 +448,16 @@ fn a_changed_public_address_fails_no_read() {
     load.goes_on_for(Duration::from_millis(500));
     gateway.edit_config(|config| config["gateway"]["advertise"] = json!([new.addr.to_string()]));
     gateway.put("/v1/agent/reload", "").ok().unwrap();
-    wait("dc2 to know the new address", SOON, || match status(federation.node("dc2-gateway")).to_string() {
+    wait("dc2 to know the new address", TEST_TIMEOUT, || match status(federation.node("dc2-gateway")).to_string() {
         text if text.contains(&new.addr.to_string()) => Ok(()),
         text => Err(text),
     });
     old.blackout(true);
-    wait("a link by the new address", SOON, || if new.handshakes() > 0 { Ok(()) } else { Err("no dial".into()) });
+    wait(
+        "a link by the new address",
+        TEST_TIMEOUT,
+        || if new.handshakes() > 0 { Ok(()) } else { Err("no dial".into()) },
+    );
     load.goes_on_for(Duration::from_secs(2));
     load.unharmed("the public address changed");
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use causeway_testkit::floods::*;
 use causeway_testkit::harness::target::{Target, resident_kib};
-use causeway_testkit::harness::{Federation, SOON, wait};
+use causeway_testkit::harness::{Federation, TEST_TIMEOUT, wait};
 use hickory_proto::op::Message;
 use hickory_proto::rr::RecordType;
 use hickory_proto::rr::rdata::opt::{EdnsCode, EdnsOption};
@@ -74,12 +74,12 @@ fn a_storm_of_handshakes_passes() {
             max = max.max(if n % 100 == 0 { resident_kib(node) } else { 0 });
         }
         drop(connections);
-        wait("the other datacenter's answer", SOON, || {
+        wait("the other datacenter's answer", TEST_TIMEOUT, || {
             let answer = federation.agent("dc1").get("/v1/catalog/nodes?dc=dc2").ok()?;
             if answer.json()?.as_array().is_some_and(|nodes| !nodes.is_empty()) { Ok(()) } else { Err(answer.text()) }
         });
-        wait("a write", SOON, || federation.agent("dc1").put("/v1/kv/after", "x").ok());
-        wait("the process itself", SOON, || federation.node(name).get("/v1/agent/self").ok());
+        wait("a write", TEST_TIMEOUT, || federation.agent("dc1").put("/v1/kv/after", "x").ok());
+        wait("the process itself", TEST_TIMEOUT, || federation.node(name).get("/v1/agent/self").ok());
         let more = max.saturating_sub(before);
         assert!(begun > 1000 && more <= MAX_GROWTH_KIB, "{name}: {begun} handshakes, {more} KiB more");
     }
@@ -112,7 +112,7 @@ fn questions_in_others_names_bring_them_next_to_nothing() {
             json!({"Name": "web", "ID": format!("web-{n}"), "Port": 8000 + n, "Address": format!("10.0.0.{n}")});
         target.node.put("/v1/agent/service/register", &service.to_string()).ok().unwrap();
     }
-    wait("all fifty in the catalog", SOON, || match target.node.get("/v1/health/service/web").json()? {
+    wait("all fifty in the catalog", TEST_TIMEOUT, || match target.node.get("/v1/health/service/web").json()? {
         Value::Array(all) if all.len() == 50 => Ok(()),
         other => Err(other.to_string().len().to_string()),
     });
@@ -156,7 +156,7 @@ fn questions_in_others_names_bring_them_next_to_nothing() {
 
     target.resident_kib = resident_kib(&target.node);
     // A server that is short of processor time reads only a part of a flood: the system drops the rest.
-    wait("a thousand questions to be limited", SOON, || {
+    wait("a thousand questions to be limited", TEST_TIMEOUT, || {
         let (flood, seen) = during(&target, || spoofed_questions(&target));
         light("spoofed DNS", &seen);
         assert!(flood.bytes_out <= flood.bytes_in * 2, "{flood:?}");
@@ -168,7 +168,7 @@ fn questions_in_others_names_bring_them_next_to_nothing() {
     });
 
     // The server's socket buffer may still be full and drop queries.
-    let proven = wait("an answer for who shows a cookie while its network is flooded", SOON, || {
+    let proven = wait("an answer for who shows a cookie while its network is flooded", TEST_TIMEOUT, || {
         let again = victim(&target, 1);
         again.set_read_timeout(Some(Duration::from_secs(2))).unwrap();
         again.send(&known.to_vec().unwrap()).unwrap();

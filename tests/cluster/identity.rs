@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use causeway_testkit::harness::{Federation, Node, Part, SOON, free_port, wait};
+use causeway_testkit::harness::{Federation, Node, NodeKind, TEST_TIMEOUT, free_port, wait};
 use serde_json::{Value, json};
 
 use super::operator::run;
@@ -19,7 +19,7 @@ fn member(at: &Node, name: &str) -> Result<Option<(u64, u64)>, String> {
 }
 
 fn sees(at: &Node, name: &str, expected: Option<(u64, u64)>) {
-    wait(&format!("{} to list {name} as {expected:?}", at.name), SOON, || match member(at, name)? {
+    wait(&format!("{} to list {name} as {expected:?}", at.name), TEST_TIMEOUT, || match member(at, name)? {
         found if found == expected => Ok(()),
         found => Err(format!("{found:?}")),
     });
@@ -27,7 +27,7 @@ fn sees(at: &Node, name: &str, expected: Option<(u64, u64)>) {
 
 /// Prepares another agent with this name and the configuration of the existing one.
 pub(super) fn another(federation: &Federation, dir: &str, name: &str, more: &Value) -> Node {
-    let mut node = Node::new(dir, "dc1", Part::Agent, &federation.dir.0);
+    let mut node = Node::new(dir, "dc1", NodeKind::Agent, &federation.dir.0);
     node.name = name.to_owned();
     let mut config = federation.agent("dc1").config();
     config["node_name"] = json!(name);
@@ -49,7 +49,7 @@ fn a_name_has_one_owner() {
     // A second agent with the same name is refused with the owner's address. The owner is not affected.
     let mut second = another(&federation, "second", "dc1-agent", &json!({}));
     second.start();
-    wait("the newcomer to be told", SOON, || {
+    wait("the newcomer to be told", TEST_TIMEOUT, || {
         let log = second.log();
         let expected = format!("node name dc1-agent is already used by 127.0.0.1:{port}");
         if log.contains(&expected) { Ok(()) } else { Err(log.lines().last().unwrap_or_default().to_owned()) }
@@ -64,7 +64,7 @@ fn a_name_has_one_owner() {
     let id = owner.get("/v1/agent/self").json().unwrap()["Config"]["NodeID"].as_str().unwrap().to_owned();
     let mut thief = another(&federation, "thief", "thief", &json!({"node_id": id}));
     thief.start();
-    wait("the thief to be told", SOON, || {
+    wait("the thief to be told", TEST_TIMEOUT, || {
         let log = thief.log();
         let expected = format!("Member 'thief' has conflicting node ID '{id}' with member 'dc1-agent'");
         if log.contains(&expected) { Ok(()) } else { Err(log.lines().last().unwrap_or_default().to_owned()) }
@@ -87,7 +87,7 @@ fn who_moves_is_found_and_who_is_dead_goes() {
     sees(federation.node("dc1-server-1"), "guest", Some((guest.serf.into(), 1)));
 
     // Killed, and restarted with another address and no `retry_join`: it rejoins by its saved members.
-    wait("guest to note whom it knows", SOON, || {
+    wait("guest to note whom it knows", TEST_TIMEOUT, || {
         let noted = fs::read_to_string(guest.dir.join("data/serf/members")).map_err(|e| e.to_string())?;
         if noted.contains("dc1-server-1") { Ok(()) } else { Err(noted) }
     });
@@ -116,7 +116,7 @@ fn who_moves_is_found_and_who_is_dead_goes() {
     for name in ["dc1-server-1", "dc1-agent"] {
         sees(federation.node(name), "guest", None);
     }
-    wait("guest to leave the catalog", SOON, || {
+    wait("guest to leave the catalog", TEST_TIMEOUT, || {
         let nodes = federation.node("dc1-server-1").get("/v1/catalog/nodes").json()?;
         let there = nodes.as_array().into_iter().flatten().any(|n| n["Node"] == "guest");
         if there { Err(nodes.to_string()) } else { Ok(()) }

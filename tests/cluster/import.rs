@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use causeway_testkit::harness::{Dir, Federation, Node, Part, SOON, causeway, wait};
+use causeway_testkit::harness::{Dir, Federation, Node, NodeKind, TEST_TIMEOUT, causeway, wait};
 use serde_json::{Value, json};
 
 use super::acl::{bootstrap, text};
@@ -27,7 +27,7 @@ struct Datacenter {
 
 impl Datacenter {
     fn start(name: &str, dir: &Path, consul: Option<&str>) -> Self {
-        let mut node = Node::new(name, "dc1", Part::Server, dir);
+        let mut node = Node::new(name, "dc1", NodeKind::Server, dir);
         let mut ports = json!({"http": node.http, "dns": node.dns, "serf_lan": node.serf, "server": node.rpc});
         if consul.is_some() {
             ports["serf_wan"] = node.wan.into();
@@ -46,14 +46,14 @@ impl Datacenter {
 
     fn write(&self, method: &str, path: &str, body: &Value) {
         let body = body.as_str().map_or_else(|| body.to_string(), str::to_owned);
-        wait(&format!("{method} {path}"), SOON, || {
+        wait(&format!("{method} {path}"), TEST_TIMEOUT, || {
             let answer = self.node.request(method, path, &self.token, &body);
             if answer.code == 200 { Ok(()) } else { Err(format!("{} {}", answer.code, answer.text())) }
         });
     }
 
     fn read(&self, path: &str) -> Value {
-        wait(path, SOON, || self.node.request("GET", path, &self.token, "").json())
+        wait(path, TEST_TIMEOUT, || self.node.request("GET", path, &self.token, "").json())
     }
 
     /// Runs `import` against this datacenter. Returns exit code and output.
@@ -186,7 +186,7 @@ fn there_and_back(name: &str, consul: Option<&str>) {
         let rules = r#"key "app/04" { policy = "read" }"#;
         from.write("PUT", "/v1/acl/create", &json!({"ID": LEGACY, "Name": "old", "Type": "client", "Rules": rules}));
         from.write("PUT", "/v1/acl/token", &json!({"Description": "expires", "ExpirationTTL": "1h"}));
-        wait("the legacy token to be imported", SOON, || {
+        wait("the legacy token to be imported", TEST_TIMEOUT, || {
             let (_, output) = ours.import("-from", &from);
             ours.node.request("GET", "/v1/kv/app/042", LEGACY, "").ok().map_err(|error| format!("{error}: {output}"))
         });
@@ -244,7 +244,7 @@ fn what_other_datacenters_may_use_is_not_deleted() {
     let mut federation = Federation::start("import-shared", 2, 1);
     let here = federation.node("dc1-server-1");
     let there = federation.node("dc2-server-1");
-    wait("both datacenters", SOON, || {
+    wait("both datacenters", TEST_TIMEOUT, || {
         let known = here.get("/v1/catalog/datacenters").json()?;
         if known == json!(["dc1", "dc2"]) { Ok(()) } else { Err(known.to_string()) }
     });

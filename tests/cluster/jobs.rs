@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use causeway_testkit::harness::{Federation, Node, SOON, causeway, wait};
+use causeway_testkit::harness::{Federation, Node, TEST_TIMEOUT, causeway, wait};
 use serde_json::{Value, json};
 
 fn job(node: &Node, name: &str) -> Result<Value, String> {
@@ -26,14 +26,14 @@ fn jobs_are_listed() {
         for name in
             ["autopilot", "session-expiry", "tombstones", "catalog-reconcile", "raft-membership", "key-replication"]
         {
-            wait(&format!("{name} of {} to be {state}", node.name), SOON, || match job(node, name)? {
+            wait(&format!("{name} of {} to be {state}", node.name), TEST_TIMEOUT, || match job(node, name)? {
                 job if job["State"] == state => Ok(()),
                 job => Err(job.to_string()),
             });
         }
     }
     assert!(job(federation.agent("dc1"), "autopilot").is_err());
-    wait("autopilot to have run", SOON, || {
+    wait("autopilot to have run", TEST_TIMEOUT, || {
         let job = job(federation.node(&leader), "autopilot")?;
         if job["Runs"].as_u64() > Some(1) && job["LastRunMs"].as_u64() < Some(10_000) {
             Ok(())
@@ -49,7 +49,7 @@ fn jobs_are_listed() {
     for i in 0..60 {
         agent.put(&format!("/v1/kv/{i}"), "x").ok().unwrap();
     }
-    wait("work to show", SOON, || {
+    wait("work to show", TEST_TIMEOUT, || {
         let leader = federation.node(&leader);
         let seen = (job(leader, "session-expiry")?, job(leader, "raft-snapshots")?, job(agent, "checks")?);
         let done = seen.0["Queue"] == 1 && seen.1["Runs"].as_u64() > Some(0) && seen.2["Runs"].as_u64() > Some(0);
@@ -76,7 +76,7 @@ fn jobs_are_listed() {
     }
     let agent = federation.agent("dc1");
     agent.put("/v1/agent/service/register", r#"{"Name": "late"}"#).ok().unwrap();
-    wait("anti-entropy to fail", SOON, || {
+    wait("anti-entropy to fail", TEST_TIMEOUT, || {
         let job = job(agent, "anti-entropy")?;
         let failed = job["Failures"].as_u64() > Some(0) && !job["LastError"].as_str().unwrap_or_default().is_empty();
         if failed { Ok(()) } else { Err(job.to_string()) }

@@ -12,7 +12,7 @@ use std::{
     sync::mpsc::{self, Receiver, Sender},
 };
 
-use causeway_testkit::harness::{Federation, Node, Part, SOON, printed, run_cli, wait};
+use causeway_testkit::harness::{Federation, Node, NodeKind, TEST_TIMEOUT, printed, run_cli, wait};
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
 use serde_json::{Value, json};
@@ -55,7 +55,7 @@ fn first_site_with(name: &str, more: &Value, root: &str) -> Federation {
     let mut federation = Federation::prepare(name, 1, 1);
     federation.configure(|_| more.clone());
     let certs = federation.dir.0.join("certs");
-    let gateway = Node::new("dc1-gateway", "dc1", Part::Gateway, &federation.dir.0);
+    let gateway = Node::new("dc1-gateway", "dc1", NodeKind::Gateway, &federation.dir.0);
     let mut config = federation.agent("dc1").config();
     config["node_name"] = json!(gateway.name);
     config["data_dir"] = json!(gateway.dir.join("data"));
@@ -73,11 +73,11 @@ fn first_site_with(name: &str, more: &Value, root: &str) -> Federation {
     for node in &mut federation.nodes {
         node.start();
     }
-    wait("dc1", SOON, || {
+    wait("dc1", TEST_TIMEOUT, || {
         let nodes = acl::get(federation.agent("dc1"), "/v1/catalog/nodes", root).ok()?.json()?;
         if nodes.as_array().is_some_and(|n| n.len() == 3) { Ok(()) } else { Err(nodes.to_string()) }
     });
-    federation.node("dc1-gateway").serves(root);
+    federation.node("dc1-gateway").wait_until_serving(root);
     federation
 }
 
@@ -116,18 +116,18 @@ fn a_datacenter_joins_a_federation_that_denies() {
     assert!(outcome.status.success(), "{}", printed(&outcome));
 
     // The directory is complete. Only what separates parallel tests is added.
-    let mut server = Node::new("dc2-server", "dc2", Part::Server, &dir);
+    let mut server = Node::new("dc2-server", "dc2", NodeKind::Server, &dir);
     let more = json!({ "ports": { "https": -1 }, "gateway": { "lan_port": server.lan } });
     server.start_joined(&out.join("dc2/server.json"), server.serf, &more);
     federation.nodes.push(server);
 
     let there = federation.node("dc2-server");
-    wait("a token of dc1 to be known in dc2", SOON, || {
+    wait("a token of dc1 to be known in dc2", TEST_TIMEOUT, || {
         let nodes = acl::get(there, "/v1/catalog/nodes", root).ok()?.json()?;
         if nodes.as_array().is_some_and(|n| n.len() == 1) { Ok(()) } else { Err(nodes.to_string()) }
     });
     let operators = fs::read_to_string(out.join("dc2/token")).unwrap();
-    wait("the operators' token in dc2", SOON, || there.request("PUT", "/v1/kv/b", operators.trim(), "1").ok());
+    wait("the operators' token in dc2", TEST_TIMEOUT, || there.request("PUT", "/v1/kv/b", operators.trim(), "1").ok());
     assert_eq!(there.request("PUT", "/v1/kv/b?dc=dc1", operators.trim(), "1").code, 403);
 
     there.request("PUT", "/v1/kv/a", root, "1").ok().unwrap();
@@ -137,7 +137,7 @@ fn a_datacenter_joins_a_federation_that_denies() {
 
     // The tokens of an unused join token are deleted when it expires, those of a datacenter when it is removed.
     let gateway = federation.node("dc1-gateway");
-    wait("the tokens of dc3 to be gone", SOON, || match made(gateway, "dc3-") {
+    wait("the tokens of dc3 to be gone", TEST_TIMEOUT, || match made(gateway, "dc3-") {
         0 => Ok(()),
         n => Err(format!("{n}\n{}", gateway.log())),
     });
@@ -162,7 +162,7 @@ fn a_datacenter_joins_a_federation_that_denies() {
     });
     gateway.start();
     let gateway = federation.node("dc1-gateway");
-    gateway.serves(root);
+    gateway.wait_until_serving(root);
     for flags in [&[] as &[&str], &["-undo"]] {
         let response = change(gateway, flags);
         assert!(response.contains("at this gateway alone") && made(gateway, "dc2-") == 3, "{response}");
@@ -195,8 +195,8 @@ fn a_datacenter_joins_with_one_command() {
     assert!(key("gateway.json") == own && key("server/server.json") == own);
     assert_eq!(own.len(), 44, "32 bytes in base64");
 
-    let mut server = Node::new("dc2-server", "dc2", Part::Server, &dir);
-    let mut gateway = Node::new("dc2-gateway", "dc2", Part::Gateway, &dir);
+    let mut server = Node::new("dc2-server", "dc2", NodeKind::Server, &dir);
+    let mut gateway = Node::new("dc2-gateway", "dc2", NodeKind::Gateway, &dir);
     let serf = server.serf;
     server.start_joined(&out.join("server/server.json"), serf, &json!({"server": true, "bootstrap_expect": 1}));
     let lan = json!({"gateway": {"lan_port": gateway.lan}});
@@ -207,14 +207,14 @@ fn a_datacenter_joins_with_one_command() {
 
     let here = federation.agent("dc1");
     let there = federation.node("dc2-gateway");
-    wait("dc1 to answer for dc2", SOON, || {
+    wait("dc1 to answer for dc2", TEST_TIMEOUT, || {
         let nodes = here.get("/v1/catalog/nodes?dc=dc2").ok()?.json()?;
         if nodes.as_array().is_some_and(|n| n.len() == 2) { Ok(()) } else { Err(nodes.to_string()) }
     });
-    wait("dc2 to answer for dc1", SOON, || there.get("/v1/catalog/nodes?dc=dc1").ok().map(|_| ()));
+    wait("dc2 to answer for dc1", TEST_TIMEOUT, || there.get("/v1/catalog/nodes?dc=dc1").ok().map(|_| ()));
 
     for (node, name) in [(here, "dc2-server.node.dc2.consul."), (there, "dc1-agent.node.dc1.consul.")] {
-        wait("DNS of the other datacenter", SOON, || match node.dig(name, RecordType::A)?.answers.len() {
+        wait("DNS of the other datacenter", TEST_TIMEOUT, || match node.dig(name, RecordType::A)?.answers.len() {
             1 => Ok(()),
             n => Err(format!("{n} answers for {name}")),
         });
@@ -222,7 +222,7 @@ fn a_datacenter_joins_with_one_command() {
 
     // `list`, `status` and `reason`. Each is a snapshot, and a busy machine may have delayed a gateway's probes.
     let addr1 = addr(federation.node("dc1-gateway"));
-    wait("dc2 to be shown as linked", SOON, || {
+    wait("dc2 to be shown as linked", TEST_TIMEOUT, || {
         let listed = printed(&run_cli(&["federation", "list", &addr1]));
         let shown = run_cli(&["federation", "status", "-format=json", &addr1]);
         let datacenters: Value = serde_json::from_slice(&shown.stdout).map_err(|_| printed(&shown))?;
@@ -236,7 +236,7 @@ fn a_datacenter_joins_with_one_command() {
 
     let addr2 = addr(federation.node("dc2-gateway"));
     let examined = |at: &str, datacenter: &str, checks: &[&str]| {
-        wait(&format!("{datacenter} to be found well"), SOON, || {
+        wait(&format!("{datacenter} to be found well"), TEST_TIMEOUT, || {
             let out = run_cli(&["federation", "doctor", "-json", at, datacenter]);
             let found: Value = serde_json::from_slice(&out.stdout).map_err(|_| printed(&out))?;
             let findings = found.as_array().ok_or_else(|| printed(&out))?;
@@ -268,13 +268,13 @@ fn a_datacenter_joins_with_one_command() {
     let out = run_cli(&["federation", "remove", "dc2", &addr1]);
     assert!(out.status.success(), "{}", printed(&out));
     let gone = |federation: &Federation| {
-        wait("dc2 to be gone", SOON, || {
+        wait("dc2 to be gone", TEST_TIMEOUT, || {
             let answer = federation.agent("dc1").get("/v1/catalog/nodes?dc=dc2");
             if answer.code == 500 { Ok(()) } else { Err(format!("{} {}", answer.code, answer.text())) }
         });
     };
     gone(&federation);
-    wait("its names to be gone", SOON, || {
+    wait("its names to be gone", TEST_TIMEOUT, || {
         match federation.agent("dc1").dig("consul.service.dc2.consul.", RecordType::SRV)? {
             reply if reply.code == ResponseCode::NXDomain => Ok(()),
             reply => Err(format!("{reply:?}")),
@@ -293,12 +293,12 @@ fn a_datacenter_joins_with_one_command() {
 
     federation.node_mut("dc1-gateway").kill();
     federation.node_mut("dc1-gateway").start();
-    federation.node("dc1-gateway").serves("");
+    federation.node("dc1-gateway").wait_until_serving("");
     gone(&federation);
 
     // The time of issue in certificates has a resolution of one second.
     let issued = fs::metadata(joined.join("gateway.pem")).unwrap().modified().unwrap();
-    wait("certificates to be from before", SOON, || match issued.elapsed() {
+    wait("certificates to be from before", TEST_TIMEOUT, || match issued.elapsed() {
         Ok(age) if age.as_millis() > 1100 => Ok(()),
         age => Err(format!("{age:?}")),
     });
@@ -309,7 +309,7 @@ fn a_datacenter_joins_with_one_command() {
         "{}",
         printed(&undone)
     );
-    wait("dc2 to be told that its certificates are too old", SOON, || {
+    wait("dc2 to be told that its certificates are too old", TEST_TIMEOUT, || {
         let response = printed(&run_cli(&["federation", "status", &addr2]));
         if response.contains("before dc2 was readmitted") { Ok(()) } else { Err(response) }
     });
@@ -321,7 +321,7 @@ fn a_datacenter_joins_with_one_command() {
     let response = printed(&outcome);
     let file = joined.join("gateway.pem").display().to_string();
     assert!(outcome.status.success() && response.contains(&file) && !response.contains("-config-dir"), "{response}");
-    wait("dc2 to be back", SOON, || federation.agent("dc1").get("/v1/catalog/nodes?dc=dc2").ok().map(|_| ()));
+    wait("dc2 to be back", TEST_TIMEOUT, || federation.agent("dc1").get("/v1/catalog/nodes?dc=dc2").ok().map(|_| ()));
 
     let old = run_cli(&["federation", "remove", "-undo", "-old-certificates", "dc2", &addr1]);
     assert!(old.status.success() && printed(&old).contains("old certificates are accepted again"), "{}", printed(&old));
@@ -357,7 +357,7 @@ fn a_datacenter_gets_another_gateway_and_new_certificates() {
     let start = format!("causeway agent -config-dir dc1 -node gate-2 -bind {gateway} -client {gateway}");
     let gate = Running::start(&dc.bin, &new, &start);
     for (line, words) in [("causeway catalog nodes", "gate-2"), ("causeway federation list", "gate-2")] {
-        wait(line, SOON, || match dc.cli(line) {
+        wait(line, TEST_TIMEOUT, || match dc.cli(line) {
             Ok(text) if text.contains(words) => Ok(()),
             other => Err(format!("{other:?}\n{}", gate.log())),
         });
@@ -430,7 +430,7 @@ fn three_servers_join_through_a_proxy() {
     let response = dc.cli(&join).unwrap();
     assert!(response.contains("Joined by proxy"), "{response}");
 
-    let request = requests.recv_timeout(SOON).unwrap();
+    let request = requests.recv_timeout(TEST_TIMEOUT).unwrap();
     assert!(request.starts_with(&format!("CONNECT {hidden}:8443 ")), "{request}");
     assert!(request.contains("Proxy-Authorization: Basic dXNlcjpzZWNyZXQ="), "{request}");
 
@@ -450,7 +450,7 @@ fn three_servers_join_through_a_proxy() {
         assert!(shell(&dc.bin, &place, "cp -r ../new/dc2 .").status().unwrap().success());
         Running::start(&dc.bin, &place, &format!("causeway agent -config-dir dc2 -node {name} -bind {ip} -client {ip}"))
     });
-    wait("a cluster of three servers", SOON, || {
+    wait("a cluster of three servers", TEST_TIMEOUT, || {
         let peers = shell(&dc.bin, &dc.dir.0, ". new/dc2/env && causeway operator raft list-peers").output().unwrap();
         let text = printed(&peers);
         if peers.status.success() && servers.iter().all(|ip| text.contains(ip)) { Ok(()) } else { Err(text) }
@@ -485,7 +485,7 @@ fn what_a_token_does_not_do() {
 
     let made = create(gateway, &["--datacenter", "dc3", "-expires", "1s", "-format=json"]);
     let short: Value = serde_json::from_slice(&made.stdout).unwrap();
-    wait("the token to expire", SOON, || {
+    wait("the token to expire", TEST_TIMEOUT, || {
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs();
         if Some(now) > short["Expires"].as_u64() { Ok(()) } else { Err(format!("{now}")) }
     });
@@ -508,7 +508,7 @@ fn what_a_token_does_not_do() {
     federation.node_mut("dc1-gateway").kill();
     federation.node_mut("dc1-gateway").start();
     // The servers remember used tokens.
-    federation.node("dc1-gateway").serves("");
+    federation.node("dc1-gateway").wait_until_serving("");
     refused(&join(&text, &out, &[]), &out, "the token was used");
 
     // Invalid requests fail with one line that says what to do.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use causeway_testkit::harness::{self, Federation, Node, Part, SOON, http, wait};
+use causeway_testkit::harness::{self, Federation, Node, NodeKind, TEST_TIMEOUT, http, wait};
 use serde_json::{Value, json};
 
 const PATH: &str = "/v1/operator/keyring";
@@ -39,7 +39,7 @@ fn counts(pairs: &[(&str, u64)]) -> BTreeMap<String, u64> {
 
 /// Waits until `probe` returns `expected`. A member that does not answer within two seconds is reported as failed; operators retry, which is idempotent.
 fn becomes<T: PartialEq + std::fmt::Debug>(what: &str, expected: &T, probe: impl Fn() -> T) {
-    wait(what, SOON, || match probe() {
+    wait(what, TEST_TIMEOUT, || match probe() {
         found if found == *expected => Ok(()),
         found => Err(format!("{found:?}")),
     });
@@ -74,7 +74,7 @@ fn busy(ports: Vec<u16>, stop: Arc<AtomicBool>) -> std::thread::JoinHandle<(usiz
                     amiss.push(format!("members at {port}: {members:?}"));
                 }
             }
-            harness::beat(began + Duration::from_millis(50));
+            harness::pace_until(began + Duration::from_millis(50));
         }
         (fired, amiss)
     })
@@ -134,9 +134,11 @@ fn keys_change_without_an_outage() {
     let last = http::request(ports[0], "PUT", "/v1/event/fire/last", b"");
     assert_eq!(last.code, 200);
     for port in &ports {
-        wait("the last event", SOON, || match http::request(*port, "GET", "/v1/event/list?name=last", b"").json()? {
-            Value::Array(list) if list.len() == 1 => Ok(()),
-            other => Err(other.to_string()),
+        wait("the last event", TEST_TIMEOUT, || {
+            match http::request(*port, "GET", "/v1/event/list?name=last", b"").json()? {
+                Value::Array(list) if list.len() == 1 => Ok(()),
+                other => Err(other.to_string()),
+            }
         });
     }
 
@@ -145,7 +147,7 @@ fn keys_change_without_an_outage() {
     assert_eq!(amiss, Vec::<String>::new());
     println!("{fired} events fired while the key changed");
     for port in &ports {
-        wait("every event at every agent", SOON, || {
+        wait("every event at every agent", TEST_TIMEOUT, || {
             let list = http::request(*port, "GET", "/v1/event/list", b"").json()?;
             let received = list.as_array().into_iter().flatten();
             let received = received.filter(|e| e["Name"].as_str().is_some_and(|n| n.starts_with("during-"))).count();
@@ -180,9 +182,9 @@ fn who_does_not_answer_is_named() {
         {"to": "*", "services": ["*"], "kv": ["*"]},
         {"to": "*", "methods": ["keyring"], "operations": ["read", "write"]},
     ]);
-    federation.configure(|node| match node.part {
+    federation.configure(|node| match node.role {
         // Each datacenter exports the keyring to the other (see `ruling_is_refused_to_other_sites`).
-        Part::Server => json!({ "gossip_lan": slow, "disable_keyring_file": true, "exports": exports }),
+        NodeKind::Server => json!({ "gossip_lan": slow, "disable_keyring_file": true, "exports": exports }),
         _ => json!({ "gossip_lan": slow, "disable_keyring_file": true }),
     });
     for node in &mut federation.nodes {
@@ -194,7 +196,7 @@ fn who_does_not_answer_is_named() {
 
     federation.node_mut("dc2-gateway").kill();
     let agent = federation.agent("dc1");
-    wait("the list to be of one datacenter", SOON, || {
+    wait("the list to be of one datacenter", TEST_TIMEOUT, || {
         let pools = list(agent);
         let gone = pools.iter().find(|p| p["Datacenter"] == "dc2").and_then(|p| p["Error"].as_str());
         if gone.is_some() { Ok(()) } else { Err(format!("{pools:?}")) }
@@ -202,15 +204,17 @@ fn who_does_not_answer_is_named() {
 
     federation.node_mut("dc1-gateway").kill();
     let agent = federation.agent("dc1");
-    let own = wait("the two that answer", SOON, || {
+    let own = wait("the two that answer", TEST_TIMEOUT, || {
         let own = list(agent).into_iter().find(|p| p["Datacenter"] == "dc1").ok_or("no dc1")?;
         if own["Error"] == "2/3 nodes reported success" { Ok(own) } else { Err(own.to_string()) }
     });
     assert!(own["Messages"]["dc1-gateway"].as_str().unwrap().contains("connection refused"), "{own}");
     assert_eq!(own["Keys"].as_object().unwrap().values().collect::<Vec<_>>(), [2]);
-    wait("the command to name it", SOON, || match agent.cli_line("keyring -list -local-only -relay-factor=3") {
-        (Some(1), text) if text.contains("[2/3]") && text.contains("dc1-gateway: no answer") => Ok(()),
-        other => Err(format!("{other:?}")),
+    wait("the command to name it", TEST_TIMEOUT, || {
+        match agent.cli_line("keyring -list -local-only -relay-factor=3") {
+            (Some(1), text) if text.contains("[2/3]") && text.contains("dc1-gateway: no answer") => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
     });
 
     // A change that missed a member fails and names the member.
@@ -227,7 +231,7 @@ fn each_datacenter_gets_a_key_of_its_own_and_a_stopped_change_goes_on() {
         {"to": "*", "services": ["*"], "kv": ["*"]},
         {"to": "*", "methods": ["keyring"], "operations": ["read", "write"]},
     ]);
-    federation.configure(|node| if node.part == Part::Server { json!({ "exports": exports }) } else { json!({}) });
+    federation.configure(|node| if node.role == NodeKind::Server { json!({ "exports": exports }) } else { json!({}) });
     federation.nodes.iter_mut().for_each(Node::start);
     federation.settle();
     let used = |federation: &Federation| -> BTreeMap<String, Vec<String>> {
@@ -239,7 +243,7 @@ fn each_datacenter_gets_a_key_of_its_own_and_a_stopped_change_goes_on() {
     let before = used(&federation);
 
     federation.node_mut("dc2-agent").kill();
-    wait("dc2 to miss its agent", SOON, || {
+    wait("dc2 to miss its agent", TEST_TIMEOUT, || {
         let checks = federation.agent("dc1").get("/v1/health/state/critical?dc=dc2").json()?;
         let down = checks.as_array().into_iter().flatten().any(|check| check["Node"] == "dc2-agent");
         if down { Ok(()) } else { Err(checks.to_string()) }
@@ -253,7 +257,7 @@ fn each_datacenter_gets_a_key_of_its_own_and_a_stopped_change_goes_on() {
     let file = federation.dir.0.join("new-keys.json");
     let rotate = format!("keyring -datacenter dc1 -datacenter dc2 -rotate {}", file.display());
     let all = |dc: &str| format!("{dc}: all 3 members use the new key, and have no other");
-    wait("dc1 to have its new key, and dc2 to say what is missing", SOON, || {
+    wait("dc1 to have its new key, and dc2 to say what is missing", TEST_TIMEOUT, || {
         let (code, text) = federation.agent("dc1").cli_line(&rotate);
         let waits = text.contains("dc2: not done") && text.contains("could not come back without it: dc2-agent.");
         if code == Some(1) && text.contains(&all("dc1")) && waits { Ok(()) } else { Err(text) }
@@ -267,11 +271,11 @@ fn each_datacenter_gets_a_key_of_its_own_and_a_stopped_change_goes_on() {
     // The member returns with the old key, and the rotation completes.
     federation.node_mut("dc2-agent").start();
     federation.settle();
-    wait("dc2 to have its agent", SOON, || {
+    wait("dc2 to have its agent", TEST_TIMEOUT, || {
         let checks = federation.agent("dc1").get("/v1/health/state/critical?dc=dc2").json()?;
         if checks == json!([]) { Ok(()) } else { Err(checks.to_string()) }
     });
-    wait("dc2 to have its new key", SOON, || match federation.agent("dc1").cli_line(&rotate) {
+    wait("dc2 to have its new key", TEST_TIMEOUT, || match federation.agent("dc1").cli_line(&rotate) {
         (Some(0), text) if text.contains(&all("dc2")) => Ok(()),
         (_, text) => Err(text),
     });

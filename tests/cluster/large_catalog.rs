@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use causeway_testkit::harness::http::Answer;
-use causeway_testkit::harness::{Federation, Node, SOON, StopOnDrop, wait};
+use causeway_testkit::harness::{Federation, Node, StopOnDrop, TEST_TIMEOUT, wait};
 use hickory_proto::rr::RecordType;
 use serde_json::{Value, json};
 
@@ -40,7 +40,7 @@ fn fill(server: &Node) {
 }
 
 fn term(server: &Node) -> String {
-    wait("the term", SOON, || {
+    wait("the term", TEST_TIMEOUT, || {
         let all = server.get("/v1/agent/self").json()?;
         all["Stats"]["raft"]["term"].as_str().map(str::to_owned).ok_or_else(|| all["Stats"].to_string())
     })
@@ -59,7 +59,7 @@ fn lists_of_a_large_catalog_cost_nobody_the_leader() {
     let mut federation = Federation::prepare("lists", 1, 3);
     // Consul's default multiplier: it tolerates pauses of two seconds, so that only the lists could cost the leadership.
     federation.configure(|_| json!({ "performance": { "raft_multiplier": 5 } }));
-    federation.wait_for_servers();
+    federation.extend_rpc_timeouts();
     for node in &mut federation.nodes {
         node.start_quietly();
     }
@@ -81,7 +81,7 @@ fn lists_of_a_large_catalog_cost_nobody_the_leader() {
                 let named = server.dig("service-1.service.consul.", RecordType::A).unwrap();
                 assert_eq!(named.answers.len(), 3, "DNS beside the lists");
                 rounds += 1;
-                causeway_testkit::harness::pause();
+                causeway_testkit::harness::poll_delay();
             }
         });
         let ends = StopOnDrop(&over);

@@ -6,7 +6,7 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-use causeway_testkit::harness::{Dir, Federation, Node, SOON, causeway, consul, printed, wait, wait_for_exit};
+use causeway_testkit::harness::{Dir, Federation, Node, TEST_TIMEOUT, causeway, consul, printed, wait, wait_for_exit};
 use serde_json::{Value, json};
 
 fn command(binary: &Path, http: u16, args: &[&str]) -> Command {
@@ -40,14 +40,14 @@ fn lives(pid: &str) -> bool {
 
 /// Waits for a process ID in a file.
 fn pid(file: &Path) -> String {
-    wait("a pid to be written", SOON, || match fs::read_to_string(file) {
+    wait("a pid to be written", TEST_TIMEOUT, || match fs::read_to_string(file) {
         Ok(text) if text.ends_with('\n') => Ok(text.trim().to_owned()),
         other => Err(format!("{other:?}")),
     })
 }
 
 fn dies(pid: &str, what: &str) {
-    wait(what, SOON, || if lives(pid) { Err(format!("{pid} lives")) } else { Ok(()) });
+    wait(what, TEST_TIMEOUT, || if lives(pid) { Err(format!("{pid} lives")) } else { Ok(()) });
 }
 
 fn sessions(agent: &Node) -> Vec<Value> {
@@ -108,7 +108,7 @@ fn locks_of(all: &[PathBuf]) {
     }
 
     // Consul's command may exit before its session ends, which then lives for twice its TTL of 15 s.
-    wait("nothing to be left of them", SOON, || match (agent.get("/v1/kv/locks?keys").code, sessions(agent)) {
+    wait("nothing to be left of them", TEST_TIMEOUT, || match (agent.get("/v1/kv/locks?keys").code, sessions(agent)) {
         (404, sessions) if sessions.is_empty() => Ok(()),
         left => Err(format!("{left:?}")),
     });
@@ -159,7 +159,7 @@ fn a_lock_that_is_lost_ends_its_child() {
 /// attempt doubles it. `line` gets the current value, in milliseconds.
 fn exec(binary: &Path, http: u16, line: impl Fn(u32) -> Vec<String>, stdin: &str, exit: i32, excerpts: &[&str]) {
     let mut quiet = 400;
-    wait(&format!("exec {:?}", line(quiet)), SOON, || {
+    wait(&format!("exec {:?}", line(quiet)), TEST_TIMEOUT, || {
         let wait_flag = format!("-wait={quiet}ms");
         let rest = line(quiet);
         let args: Vec<&str> = ["exec", &wait_flag].into_iter().chain(rest.iter().map(String::as_str)).collect();
@@ -229,11 +229,11 @@ fn commands_of(binaries: Vec<PathBuf>) {
     assert_eq!(code(&mut completion, "the command to end"), 1);
     dies(&sleeper, "the job to be killed");
     assert_eq!(sessions(agent), Vec::<Value>::new());
-    wait("the keys to go", SOON, || match agent.get("/v1/kv/_rexec?keys").code {
+    wait("the keys to go", TEST_TIMEOUT, || match agent.get("/v1/kv/_rexec?keys").code {
         404 => Ok(()),
         other => Err(other.to_string()),
     });
-    wait("the word on it", SOON, || match agent.log() {
+    wait("the word on it", TEST_TIMEOUT, || match agent.log() {
         log if log.contains("remote exec: job started") && log.contains("the job's session has ended") => Ok(()),
         log => Err(log),
     });

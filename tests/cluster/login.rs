@@ -10,7 +10,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
-use causeway_testkit::harness::{self, Federation, Node, SOON, free_port, printed, wait};
+use causeway_testkit::harness::{self, Federation, Node, TEST_TIMEOUT, free_port, printed, wait};
 use ring::rand::SystemRandom;
 use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair};
 use serde_json::{Value, json};
@@ -147,7 +147,7 @@ fn tokens(node: &Node, method: &str) -> Vec<Value> {
 }
 
 fn made(node: &Node, path: &str, body: &Value) -> Value {
-    wait(path, SOON, || node.request("PUT", path, ROOT, &body.to_string()).json())
+    wait(path, TEST_TIMEOUT, || node.request("PUT", path, ROOT, &body.to_string()).json())
 }
 
 /// Prepares a datacenter with access control.
@@ -350,7 +350,7 @@ fn keys_are_fetched_and_again_when_they_change() {
     assert_eq!(method("plain", &plain).0, 200);
     let url = format!("https://localhost:{https}/v1/kv/idp/jwks?raw");
     let tls = json!({ "JWKSURL": url, "JWKSCACert": ca });
-    wait("https", SOON, || match method("tls", &tls) {
+    wait("https", TEST_TIMEOUT, || match method("tls", &tls) {
         (200, _) => Ok(()),
         other => Err(format!("{other:?}")),
     });
@@ -397,7 +397,7 @@ fn keys_are_fetched_and_again_when_they_change() {
     // Key rotation: a JWT with the new key is accepted at once, one with the old key no longer.
     put("idp/jwks", &second.set());
     for name in ["plain", "tls"] {
-        wait("the new keys", SOON, || match login(agent, name, &second.jwt(&claims(&json!({})))) {
+        wait("the new keys", TEST_TIMEOUT, || match login(agent, name, &second.jwt(&claims(&json!({})))) {
             (200, _) => Ok(()),
             other => Err(format!("{other:?}")),
         });
@@ -435,7 +435,8 @@ fn a_method_is_of_its_datacenter_and_a_global_token_is_the_primarys() {
     made(one, "/v1/acl/binding-rule", &rule("all"));
     assert_eq!(login(two, "all", &jwt), (403, "ACL not found".into()));
     let global = let_in(one, "all", &jwt);
-    let own = wait("the token at the other datacenter", SOON, || get(two, "/v1/acl/token/self", &global).json());
+    let own =
+        wait("the token at the other datacenter", TEST_TIMEOUT, || get(two, "/v1/acl/token/self", &global).json());
     assert_eq!((&own["Local"], &own["ServiceIdentities"]), (&json!(false), &json!([{ "ServiceName": "web" }])));
 
     let service =
@@ -444,7 +445,7 @@ fn a_method_is_of_its_datacenter_and_a_global_token_is_the_primarys() {
     // Logout works in any datacenter.
     assert_eq!(status_and_text(&two.request("POST", "/v1/acl/logout", &global, "")), (200, "true".into()));
     for node in [one, two] {
-        wait("the end of the token", SOON, || match get(node, "/v1/acl/token/self", &global).code {
+        wait("the end of the token", TEST_TIMEOUT, || match get(node, "/v1/acl/token/self", &global).code {
             403 => Ok(()),
             code => Err(code.to_string()),
         });
@@ -452,11 +453,11 @@ fn a_method_is_of_its_datacenter_and_a_global_token_is_the_primarys() {
 
     // Deleting an auth method deletes its own tokens everywhere, and no others.
     let again = let_in(one, "all", &jwt);
-    wait("the token at the other datacenter", SOON, || get(two, "/v1/acl/token/self", &again).json());
+    wait("the token at the other datacenter", TEST_TIMEOUT, || get(two, "/v1/acl/token/self", &again).json());
     assert_eq!(two.request("DELETE", "/v1/acl/auth-method/all", ROOT, "").code, 200);
     assert_eq!(one.request("DELETE", "/v1/acl/auth-method/all", ROOT, "").code, 200);
     assert_eq!(get(one, "/v1/acl/token/self", &again).code, 403);
-    wait("the end of the copy", SOON, || match get(two, "/v1/acl/token/self", &again).code {
+    wait("the end of the copy", TEST_TIMEOUT, || match get(two, "/v1/acl/token/self", &again).code {
         403 => Ok(()),
         code => Err(code.to_string()),
     });

@@ -3,7 +3,7 @@
 
 use std::fs;
 
-use causeway_testkit::harness::{Federation, Node, Part, SOON, wait, wait_for_exit};
+use causeway_testkit::harness::{Federation, Node, NodeKind, TEST_TIMEOUT, wait, wait_for_exit};
 use serde_json::{Value, json};
 
 fn voters(at: &Node) -> Result<Vec<String>, String> {
@@ -31,8 +31,8 @@ fn refused(node: &mut Node, text: &str) -> String {
 #[test]
 fn one_of_three_is_recovered_and_grown_again() {
     let mut federation = Federation::prepare("lostquorum", 1, 3);
-    federation.configure(|node| match node.part {
-        Part::Server => json!({"autopilot": {"server_stabilization_time": "1s"}}),
+    federation.configure(|node| match node.role {
+        NodeKind::Server => json!({"autopilot": {"server_stabilization_time": "1s"}}),
         _ => json!({}),
     });
     federation.nodes.iter_mut().for_each(Node::start);
@@ -43,7 +43,7 @@ fn one_of_three_is_recovered_and_grown_again() {
     let survivor = federation.node("dc1-server-2");
 
     // A write is acknowledged once two servers have it, and the survivor need not be one of them.
-    wait("the survivor to have all writes", SOON, || survivor.get("/v1/kv/kept/49?stale&raw").ok().map(|_| ()));
+    wait("the survivor to have all writes", TEST_TIMEOUT, || survivor.get("/v1/kv/kept/49?stale&raw").ok().map(|_| ()));
     let id = survivor.get("/v1/agent/self").json().unwrap()["Config"]["NodeID"].as_str().unwrap().to_owned();
     let address = format!("127.0.0.1:{}", survivor.rpc);
     let lost = format!("127.0.0.1:{}", federation.node("dc1-server-1").rpc);
@@ -75,14 +75,14 @@ fn one_of_three_is_recovered_and_grown_again() {
     let file = survivor.dir.join("data/raft/peers.json");
     fs::remove_file(&file).unwrap();
     survivor.start();
-    wait("the survivor to answer", SOON, || survivor.get("/v1/kv/kept/0?stale&raw").ok().map(|_| ()));
+    wait("the survivor to answer", TEST_TIMEOUT, || survivor.get("/v1/kv/kept/0?stale&raw").ok().map(|_| ()));
     assert_eq!(survivor.put("/v1/kv/kept/50", "alone").code, 500, "one of three is no quorum");
 
     survivor.kill();
 
     fs::write(&file, json!([{"id": id, "address": address, "non_voter": false}]).to_string()).unwrap();
     survivor.start();
-    wait("the survivor to lead", SOON, || survivor.put("/v1/kv/kept/50", "value 50").ok().map(|_| ()));
+    wait("the survivor to lead", TEST_TIMEOUT, || survivor.put("/v1/kv/kept/50", "value 50").ok().map(|_| ()));
     assert!(!file.exists(), "the file is gone once it was taken up");
     assert!(survivor.log().contains("recovering the Raft configuration"), "{}", survivor.log());
     for i in 0..=50 {
@@ -95,12 +95,12 @@ fn one_of_three_is_recovered_and_grown_again() {
         federation.node_mut(name).start();
     }
     let all: Vec<String> = (1..=3).map(|i| format!("dc1-server-{i}")).collect();
-    wait("three voters", SOON, || match voters(federation.node("dc1-server-2"))? {
+    wait("three voters", TEST_TIMEOUT, || match voters(federation.node("dc1-server-2"))? {
         found if found == all => Ok(()),
         found => Err(format!("{found:?}")),
     });
 
-    wait("the third to have all", SOON, || {
+    wait("the third to have all", TEST_TIMEOUT, || {
         match federation.node("dc1-server-3").get("/v1/kv/kept/50?stale&raw").text() {
             value if value == "value 50" => Ok(()),
             other => Err(other),
@@ -114,7 +114,7 @@ fn one_of_three_is_recovered_and_grown_again() {
     let third = federation.node_mut("dc1-server-3");
     fs::write(third.dir.join("data/raft/peers.json"), json!([format!("127.0.0.1:{}", third.rpc)]).to_string()).unwrap();
     third.start();
-    wait("the third to lead", SOON, || third.put("/v1/kv/kept/51", "value 51").ok().map(|_| ()));
+    wait("the third to lead", TEST_TIMEOUT, || third.put("/v1/kv/kept/51", "value 51").ok().map(|_| ()));
     let found: Value = third.get("/v1/kv/kept/?keys").json().unwrap();
     assert_eq!(found.as_array().map(Vec::len), Some(52));
 }

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use causeway_testkit::harness::{Federation, Node, Part, SOON, beat, http, is_borrowed, wait};
+use causeway_testkit::harness::{Federation, Node, NodeKind, TEST_TIMEOUT, http, is_borrowed, pace_until, wait};
 use serde_json::{Value, json};
 
 /// Interval between the reads of one client.
@@ -16,16 +16,16 @@ const READ_INTERVAL: Duration = Duration::from_millis(200);
 /// Starts machines that are server and gateway, and an agent in each datacenter.
 fn machines(datacenters: usize) -> Federation {
     let mut federation = Federation::prepare("turns", datacenters, 3);
-    federation.nodes.retain(|node| node.part != Part::Gateway);
+    federation.nodes.retain(|node| node.role != NodeKind::Gateway);
     let certs = federation.dir.0.join("certs");
     let gateways = |of: &dyn Fn(&Node) -> bool| -> Vec<String> {
-        let servers = federation.nodes.iter().filter(|node| node.part == Part::Server && of(node));
+        let servers = federation.nodes.iter().filter(|node| node.role == NodeKind::Server && of(node));
         servers.map(|node| format!("127.0.0.1:{}", node.wan)).collect()
     };
     federation.configure(|node| {
         let colleagues = federation.nodes.iter().filter(|other| other.dc == node.dc && other.name != node.name);
         let join: Vec<String> = colleagues.map(|other| format!("127.0.0.1:{}", other.serf)).collect();
-        if node.part != Part::Server {
+        if node.role != NodeKind::Server {
             return json!({ "retry_join": join });
         }
         let file = |suffix: &str| certs.join(format!("{}-gateway-consul-0{suffix}.pem", node.dc));
@@ -38,7 +38,7 @@ fn machines(datacenters: usize) -> Federation {
         });
         json!({ "retry_join": join, "autopilot": { "server_stabilization_time": "1s" }, "gateway": gateway })
     });
-    federation.wait_for_servers();
+    federation.extend_rpc_timeouts();
     federation.nodes.iter_mut().for_each(Node::start_quietly);
     federation.settle();
     federation
@@ -46,15 +46,15 @@ fn machines(datacenters: usize) -> Federation {
 
 /// Waits until three servers of a datacenter are healthy voters, and each is linked to all other datacenters.
 fn well(federation: &Federation, datacenter: &str) {
-    wait(&format!("three healthy servers in {datacenter}"), SOON, || {
+    wait(&format!("three healthy servers in {datacenter}"), TEST_TIMEOUT, || {
         let answer = federation.agent(datacenter).get("/v1/operator/autopilot/health");
         let health: Value = serde_json::from_str(&answer.text()).map_err(|e| e.to_string())?;
         let servers = health["Servers"].as_array().into_iter().flatten();
         let healthy = servers.filter(|server| server["Voter"] == true && server["Healthy"] == true).count();
         if healthy == 3 { Ok(()) } else { Err(health.to_string()) }
     });
-    for node in federation.nodes.iter().filter(|node| node.part == Part::Server && node.dc == datacenter) {
-        wait(&format!("{} to be linked", node.name), SOON, || {
+    for node in federation.nodes.iter().filter(|node| node.role == NodeKind::Server && node.dc == datacenter) {
+        wait(&format!("{} to be linked", node.name), TEST_TIMEOUT, || {
             let datacenters = node.get("/v1/federation/sites").json()?;
             let is_direct = |dc: &Value| matches!(dc["Path"].as_str(), Some("quic" | "tcp"));
             let linked = |dc: &Value| dc["Local"] == true || is_direct(dc) && !is_borrowed(dc);
@@ -72,7 +72,7 @@ fn readers(federation: &Federation, stop: &Arc<AtomicBool>) -> Vec<JoinHandle<(u
     let agents: Vec<(String, u16)> = federation
         .nodes
         .iter()
-        .filter(|node| node.part == Part::Agent)
+        .filter(|node| node.role == NodeKind::Agent)
         .map(|node| (node.dc.clone(), node.http))
         .collect();
     let pairs = agents.iter().flat_map(|from| agents.iter().map(move |to| (from.clone(), to.0.clone())));
@@ -94,7 +94,7 @@ fn readers(federation: &Federation, stop: &Arc<AtomicBool>) -> Vec<JoinHandle<(u
                         answer.text()
                     ));
                 }
-                beat(began + READ_INTERVAL);
+                pace_until(began + READ_INTERVAL);
             }
             (reads, failed)
         })
@@ -110,7 +110,7 @@ fn restart(machine: &mut Node, killed: bool) {
         machine.terminate()
     }
     machine.start_quietly();
-    wait("the machine to follow a leader", SOON, || {
+    wait("the machine to follow a leader", TEST_TIMEOUT, || {
         let answer = machine.get("/v1/kv/there?raw&stale").ok()?;
         if answer.header("x-consul-knownleader") == Some("true") { Ok(()) } else { Err(answer.text()) }
     });
@@ -122,7 +122,9 @@ fn machines_are_restarted_and_killed_in_turn_and_no_read_fails() {
     let mut federation = machines(datacenters);
     let names: Vec<String> = (1..=datacenters).map(|n| format!("dc{n}")).collect();
     for datacenter in &names {
-        wait("a value to read", SOON, || federation.agent(datacenter).put("/v1/kv/there", "value").ok().map(|_| ()));
+        wait("a value to read", TEST_TIMEOUT, || {
+            federation.agent(datacenter).put("/v1/kv/there", "value").ok().map(|_| ())
+        });
         well(&federation, datacenter);
     }
     let stop = Arc::new(AtomicBool::new(false));

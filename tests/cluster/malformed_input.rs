@@ -6,7 +6,7 @@ use std::net::{SocketAddr, TcpStream, UdpSocket};
 use std::sync::LazyLock;
 
 use causeway_testkit::harness::target::{Target, resident_kib};
-use causeway_testkit::harness::{SOON, StopOnDrop, http};
+use causeway_testkit::harness::{StopOnDrop, TEST_TIMEOUT, http};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use hickory_proto::rr::RecordType;
@@ -251,7 +251,7 @@ fn connections_by_the_thousand_are_bounded_and_others_are_answered() {
 fn packets_of_anything_are_answered_or_not_and_harm_nobody() {
     let mut target = Target::start("rubbish-packets", Some("pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s="));
     let udp = UdpSocket::bind("127.0.0.1:0").unwrap();
-    udp.set_read_timeout(Some(SOON)).unwrap();
+    udp.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
     let dns = SocketAddr::from(([127, 0, 0, 1], target.node.dns));
     let mut buffer = vec![0; 65_535];
     let mut request = |bytes: &[u8]| {
@@ -354,7 +354,7 @@ fn archives_that_lie_about_their_sizes_take_no_memory() {
         scope.spawn(|| {
             while !stop.load(std::sync::atomic::Ordering::Relaxed) {
                 peak.fetch_max(resident_kib(node), std::sync::atomic::Ordering::Relaxed);
-                causeway_testkit::harness::pause();
+                causeway_testkit::harness::poll_delay();
             }
         });
         for (what, archive) in [

@@ -14,7 +14,9 @@ use causeway_proto::federation::v1::{GatewayRecord, Server};
 use causeway_proto::meta::{FROM, TOKEN};
 use causeway_proto::{acl, catalog, config, health, kv, query, snapshot, view};
 use causeway_testkit::harness::target::resident_kib;
-use causeway_testkit::harness::{Federation, Node, Part, SOON, StopOnDrop, beat, causeway, http, pause, printed, wait};
+use causeway_testkit::harness::{
+    Federation, Node, NodeKind, StopOnDrop, TEST_TIMEOUT, causeway, http, pace_until, poll_delay, printed, wait,
+};
 use hickory_proto::rr::RecordType;
 use serde_json::json;
 use tokio::task::JoinSet;
@@ -41,11 +43,11 @@ async fn neighbour(federation: &Federation) -> Peer {
         key: Some(certs.join("dc2-gateway-consul-0-key.pem")),
     };
     let gateway = federation.node("dc1-gateway");
-    wait("the gateway", SOON, || gateway.get("/v1/status/leader").ok());
+    wait("the gateway", TEST_TIMEOUT, || gateway.get("/v1/status/leader").ok());
     let addr = format!("127.0.0.1:{}", gateway.wan).parse().unwrap();
     let mut peer = Peer::dial(&Material::load(files, "consul").unwrap(), "dc2", "dc1", addr).await;
     peer.redial();
-    peer.tell(vec![record("dc2", "gw-dc2", 1)]).await;
+    peer.send_records(vec![record("dc2", "gw-dc2", 1)]).await;
     peer
 }
 
@@ -89,8 +91,8 @@ async fn another_datacenter_is_sent_no_secret_whatever_is_used() {
         "enabled": true, "default_policy": "deny",
         "tokens": { "initial_management": ROOT, "agent": ROOT, "replication": REPLICATION, "default": DNS },
     });
-    federation.configure(|node| match node.part {
-        Part::Server => json!({
+    federation.configure(|node| match node.role {
+        NodeKind::Server => json!({
             "acl": acl, "auto_encrypt": { "allow_tls": true },
             "kv_replication": [{ "from": "dc2", "prefix": "shared/", "token": "of-dc2" }],
         }),
@@ -103,7 +105,7 @@ async fn another_datacenter_is_sent_no_secret_whatever_is_used() {
     let server = federation.node("dc1-server-1");
 
     // Replication.
-    wait("the copy of dc2's keys to begin", SOON, || {
+    wait("the copy of dc2's keys to begin", TEST_TIMEOUT, || {
         let copies = http::request(agent.http, "GET", &format!("/v1/internal/replication?token={ROOT}"), b"").json()?;
         if copies[0]["State"] == "in-sync" { Ok(()) } else { Err(copies.to_string()) }
     });
@@ -120,11 +122,11 @@ async fn another_datacenter_is_sent_no_secret_whatever_is_used() {
         "Service": "shop", "Failover": { "Datacenters": ["dc2"] } } });
     let made = server.request("POST", "/v1/query", ROOT, &definition.to_string()).json().unwrap();
     server.request("GET", &format!("/v1/query/{}/execute", text(&made, "ID")), ROOT, "").ok().unwrap();
-    wait("the failover", SOON, || {
+    wait("the failover", TEST_TIMEOUT, || {
         agent.request("GET", "/v1/health/service/shop", ROOT, "");
         agent.dig("shop.service.consul", RecordType::A)?;
         agent.dig("shop.service.dc2.consul", RecordType::A)?;
-        let seen = |path: &str| peer.has_heard(path.as_bytes());
+        let seen = |path: &str| peer.has_received(path.as_bytes());
         if seen("Views/Subscribe") && seen("Queries/ExecuteRemote") { Ok(()) } else { Err("not asked".into()) }
     });
 
@@ -191,12 +193,12 @@ async fn another_datacenter_is_sent_no_secret_whatever_is_used() {
     let refused = peer.call("dc1", "/causeway.acl.v1.Acl/List", &by, &copies(false)).await;
     assert!(holds(&refused, b"sends%20dc2%20no%20secrets%20of%20tokens"), "{}", String::from_utf8_lossy(&refused));
     let queries = peer.call("dc1", "/causeway.query.v1.Queries/List", &by, &query::ListRequest { copies: true }).await;
-    assert!(holds(&queries, DerivedToken::new(QUERY, "dc2").text().as_bytes()));
+    assert!(holds(&queries, DerivedToken::new(QUERY, "dc2").to_text().as_bytes()));
     peer.call("dc1", "/causeway.query.v1.Queries/List", &by, &query::ListRequest::default()).await;
     peer.call("dc1", "/causeway.config.v1.Config/List", &by, &config::ListRequest::default()).await;
 
     // A derived token is useless at dc1 and does not reveal the secret.
-    for shown in [derived.text(), DerivedToken::new(ROOT, "dc1").text()] {
+    for shown in [derived.to_text(), DerivedToken::new(ROOT, "dc1").to_text()] {
         for path in ["Acl/Own", "Acl/Resolve"] {
             let path = format!("/causeway.acl.v1.{path}");
             peer.call("dc1", &path, &[(TOKEN, &shown)], &acl::OwnRequest {}).await;
@@ -246,8 +248,8 @@ async fn another_datacenter_is_sent_no_secret_whatever_is_used() {
 
     // Control: dc2 did receive the derived tokens. It received no secret.
     for (what, shown) in [("management", ROOT), ("default", DNS), ("query's", QUERY), ("copy's", "of-dc2")] {
-        let derived = DerivedToken::new(shown, "dc2").text();
-        assert!(peer.has_heard(derived.as_bytes()), "dc2 was not shown the {what} token at all");
+        let derived = DerivedToken::new(shown, "dc2").to_text();
+        assert!(peer.has_received(derived.as_bytes()), "dc2 was not shown the {what} token at all");
     }
     for (what, secret) in [
         ("management token", ROOT),
@@ -259,7 +261,7 @@ async fn another_datacenter_is_sent_no_secret_whatever_is_used() {
         ("new gossip key", new),
         ("key of the agents' authority", "PRIVATE KEY"),
     ] {
-        assert!(!peer.has_heard(secret.as_bytes()), "dc2 was sent the {what} of dc1");
+        assert!(!peer.has_received(secret.as_bytes()), "dc2 was sent the {what} of dc1");
     }
 }
 
@@ -302,14 +304,14 @@ async fn tries_to_get_more(federation: &Federation, peer: &Peer) {
 
     let web = health::ServiceHealthRequest { service: "web".into(), ..health::ServiceHealthRequest::default() };
     // A call may be refused under load.
-    let end = Instant::now() + SOON;
+    let end = Instant::now() + TEST_TIMEOUT;
     loop {
         let response = peer.call("dc1", "/causeway.health.v1.Health/ServiceHealth", &[], &web).await;
         if holds(&response, b"dc1-agent") {
             break;
         }
         assert!(Instant::now() < end, "web is exported: {}", String::from_utf8_lossy(&response));
-        pause();
+        poll_delay();
     }
 
     let node = health::NodeChecksRequest { node: "dc1-agent".into() };
@@ -318,7 +320,7 @@ async fn tries_to_get_more(federation: &Federation, peer: &Peer) {
         peer.call("dc1", &format!("/causeway.{path}"), &[], &()).await;
     }
     for secret in ["payroll", "planted-output", "planted-value"] {
-        assert!(!peer.has_heard(secret.as_bytes()), "dc2 was told {secret}");
+        assert!(!peer.has_received(secret.as_bytes()), "dc2 was told {secret}");
     }
     let calls = (0..8).map(|_| peer.begin("dc1", "/causeway.kv.v1.Kv/Apply", 6 << 20));
     for refused in futures::future::join_all(calls).await {
@@ -334,19 +336,21 @@ async fn tries_to_get_more(federation: &Federation, peer: &Peer) {
         let page = node.get("/v1/agent/metrics?format=prometheus").ok().unwrap().text();
         assert!(page.contains("causeway_") && !page.contains("made-up-"), "{page}");
     }
-    wait("a refusal of dc2", SOON, || {
+    wait("a refusal of dc2", TEST_TIMEOUT, || {
         let text = cli(agent, &["kv", "get", "-datacenter=dc2", "x"]);
         assert!(!text.contains('\u{1b}'), "{text:?}");
         if text.contains("no\\x1b[2Kway") { Ok(()) } else { Err(text) }
     });
-    assert!(!peer.has_heard(ROOT.as_bytes()), "dc2 was sent the token of who asked");
+    assert!(!peer.has_received(ROOT.as_bytes()), "dc2 was sent the token of who asked");
 
     let gossip = peer.streams.lock().unwrap().clone();
     assert!(!gossip.iter().any(|message| holds(message, b"dc1-server-1")), "dc2 was told who the servers of dc1 are");
 
-    wait("dc2 to answer for its own shop", SOON, || match agent.dig("shop.service.dc2.consul.", RecordType::SRV)? {
-        reply if reply.ports() == [6666] => Ok(()),
-        reply => Err(format!("{reply:?}")),
+    wait("dc2 to answer for its own shop", TEST_TIMEOUT, || {
+        match agent.dig("shop.service.dc2.consul.", RecordType::SRV)? {
+            reply if reply.ports() == [6666] => Ok(()),
+            reply => Err(format!("{reply:?}")),
+        }
     });
     for name in ["shop.service.consul.", "shop.service.any.consul."] {
         let reply = agent.lookup(name, RecordType::SRV);
@@ -361,7 +365,7 @@ async fn tries_to_get_more(federation: &Federation, peer: &Peer) {
     assert_eq!(fired.code, 403, "{}", fired.text());
     // DNS rebinding: the page's host name now resolves to the agent.
     let mut browser = TcpStream::connect(("127.0.0.1", agent.http)).unwrap();
-    browser.set_read_timeout(Some(SOON)).unwrap();
+    browser.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
     let head = "Host: consul.service.dc2.consul:8500\r\nAccept-Language: en\r\nConnection: close";
     write!(browser, "GET /v1/kv/own?raw HTTP/1.1\r\n{head}\r\n\r\n").unwrap();
     let mut answer = String::new();
@@ -373,17 +377,17 @@ async fn tries_to_get_more(federation: &Federation, peer: &Peer) {
 #[tokio::test(flavor = "multi_thread")]
 async fn another_datacenter_gets_what_it_was_given_alone_and_under_load() {
     let mut federation = Federation::prepare("given", 3, 1);
-    federation.configure(|node| match (node.dc.as_str(), node.part) {
-        ("dc1", Part::Agent) => {
+    federation.configure(|node| match (node.dc.as_str(), node.role) {
+        ("dc1", NodeKind::Agent) => {
             json!({ "ports": {"serf_lan": node.serf, "http": node.http, "dns": node.dns, "https": node.wan} })
         }
-        ("dc1", Part::Server) => json!({
+        ("dc1", NodeKind::Server) => json!({
             "exports": [{ "to": "dc2", "services": ["web"] }, { "to": "dc3", "services": ["*"], "kv": ["*"] }],
             "imports": [{ "from": "dc3", "services": ["*"] }],
         }),
         _ => json!({}),
     });
-    federation.nodes.retain(|node| node.dc == "dc1" || node.dc == "dc3" && node.part != Part::Agent);
+    federation.nodes.retain(|node| node.dc == "dc1" || node.dc == "dc3" && node.role != NodeKind::Agent);
     federation.nodes.iter_mut().for_each(Node::start);
     federation.settle();
     let peer = neighbour(&federation).await;
@@ -402,9 +406,9 @@ async fn another_datacenter_gets_what_it_was_given_alone_and_under_load() {
     }
 
     for node in [agent, there] {
-        wait("a key of its own", SOON, || node.put("/v1/kv/own", "planted-value").ok());
+        wait("a key of its own", TEST_TIMEOUT, || node.put("/v1/kv/own", "planted-value").ok());
     }
-    wait("all of it in the catalog, and at the agent", SOON, || {
+    wait("all of it in the catalog, and at the agent", TEST_TIMEOUT, || {
         let checks = agent.get("/v1/health/node/dc1-agent").ok()?.text();
         agent.get("/v1/config/service-resolver/shop").ok()?;
         let services = agent.get("/v1/catalog/node-services/dc1-agent").ok()?.text();
@@ -434,7 +438,7 @@ async fn another_datacenter_gets_what_it_was_given_alone_and_under_load() {
     let targets = [(agent.http, "dc3"), (there.http, "dc1")];
     for (port, to) in targets {
         let path = format!("/v1/kv/own?raw&dc={to}");
-        wait(&format!("an answer of {to}"), SOON, || http::request(port, "GET", &path, b"").ok());
+        wait(&format!("an answer of {to}"), TEST_TIMEOUT, || http::request(port, "GET", &path, b"").ok());
     }
 
     let load = targets.repeat(3).into_iter().map(|(port, to)| {
@@ -445,9 +449,9 @@ async fn another_datacenter_gets_what_it_was_given_alone_and_under_load() {
             while !over.load(Ordering::SeqCst) {
                 let due = Instant::now() + Duration::from_millis(100);
                 // A read may fail if this machine stalls for long.
-                wait(&format!("an answer of {to}"), SOON, || http::request(port, "GET", &path, b"").ok());
+                wait(&format!("an answer of {to}"), TEST_TIMEOUT, || http::request(port, "GET", &path, b"").ok());
                 answered += 1;
-                beat(due);
+                pace_until(due);
             }
             answered
         })
@@ -468,12 +472,12 @@ async fn requests_that_never_end_hold_little_memory() {
     federation.nodes.iter_mut().for_each(Node::start);
     let peer = Arc::new(neighbour(&federation).await);
     let nodes = [federation.node("dc1-server-1"), federation.node("dc1-gateway")];
-    wait("dc1 to answer", SOON, || nodes[0].put("/v1/kv/own", "x").ok());
+    wait("dc1 to answer", TEST_TIMEOUT, || nodes[0].put("/v1/kv/own", "x").ok());
 
     let before: u64 = nodes.map(resident_kib).iter().sum();
     let mut refused = 0;
     let mut more = 0;
-    let end = Instant::now() + SOON;
+    let end = Instant::now() + TEST_TIMEOUT;
 
     // The limit admits five, which end by timeout. On a slow machine others time out as well, so start more.
     while refused < CALLS / 2 {
@@ -483,7 +487,7 @@ async fn requests_that_never_end_hold_little_memory() {
             let peer = Arc::clone(&peer);
             calls.spawn(async move { peer.begin("dc1", "/causeway.kv.v1.Kv/Apply", 6 << 20).await });
         }
-        while let Some(answer) = tokio::time::timeout(SOON, calls.join_next()).await.unwrap() {
+        while let Some(answer) = tokio::time::timeout(TEST_TIMEOUT, calls.join_next()).await.unwrap() {
             refused += usize::from(holds(&answer.unwrap(), b"request_bytes"));
             more = more.max(nodes.map(resident_kib).iter().sum::<u64>().saturating_sub(before));
         }
@@ -513,12 +517,12 @@ async fn what_another_datacenter_says_steers_no_terminal() {
 
     // One gateway reports a server with such a name, another one has it itself.
     let server = Server { name: evil.into(), address: String::new() };
-    peer.tell(vec![GatewayRecord { servers: vec![server], ..record("dc2", "gw-dc2", 2) }]).await;
-    peer.tell(vec![record("dc2", evil, 1)]).await;
+    peer.send_records(vec![GatewayRecord { servers: vec![server], ..record("dc2", "gw-dc2", 2) }]).await;
+    peer.send_records(vec![record("dc2", evil, 1)]).await;
 
     // A fence: once this is shown, both were processed.
     let server = Server { name: "plain".into(), address: "10.9.9.9:8300".into() };
-    peer.tell(vec![GatewayRecord { servers: vec![server], ..record("dc2", "gw-dc2", 3) }]).await;
+    peer.send_records(vec![GatewayRecord { servers: vec![server], ..record("dc2", "gw-dc2", 3) }]).await;
     for (args, shown) in [
         (&["kv", "get", "-datacenter=dc2", "x"][..], "no\\x1b[2Kway\\x07"),
         (&["catalog", "services", "-tags", "-datacenter=dc2"], "evil\\x1b[2K\\x1b]0;title\\x07"),
@@ -527,7 +531,7 @@ async fn what_another_datacenter_says_steers_no_terminal() {
         (&["federation", "list"], "Warning: dc2 runs an older release"),
         (&["federation", "status", "-detailed"], "dc2"),
     ] {
-        wait(&format!("{args:?} to show what dc2 says"), SOON, || {
+        wait(&format!("{args:?} to show what dc2 says"), TEST_TIMEOUT, || {
             let text = cli(agent, args);
             assert!(!text.contains(['\u{1b}', '\u{7}']), "{args:?}: {text:?}");
             if text.contains(shown) { Ok(()) } else { Err(text) }
@@ -535,7 +539,7 @@ async fn what_another_datacenter_says_steers_no_terminal() {
     }
 
     // Without a terminal, the output is for scripts.
-    let members = wait("the members once more", SOON, || match cli(agent, &["members", "-wan"]) {
+    let members = wait("the members once more", TEST_TIMEOUT, || match cli(agent, &["members", "-wan"]) {
         text if text.contains("plain.dc2") => Ok(text),
         text => Err(text),
     });
@@ -546,8 +550,8 @@ async fn what_another_datacenter_says_steers_no_terminal() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_source_that_always_has_news_is_not_asked_without_end() {
     let mut federation = Federation::prepare("news", 2, 1);
-    federation.configure(|node| match node.part {
-        Part::Server => json!({ "kv_replication": [{ "from": "dc2", "prefix": "shared/" }] }),
+    federation.configure(|node| match node.role {
+        NodeKind::Server => json!({ "kv_replication": [{ "from": "dc2", "prefix": "shared/" }] }),
         _ => json!({}),
     });
     federation.nodes.retain(|node| node.dc == "dc1");
@@ -555,7 +559,7 @@ async fn a_source_that_always_has_news_is_not_asked_without_end() {
     let peer = neighbour(&federation).await;
     let begun = Instant::now();
     peer.answer("Kv/List", |count| answer_as_of(count + 1, &kv::ListReply::default()));
-    wait("dc2 to be asked for its keys", SOON, || match peer.answered("Kv/List") {
+    wait("dc2 to be asked for its keys", TEST_TIMEOUT, || match peer.answered("Kv/List") {
         201.. => Ok(()),
         definition => Err(format!("asked {definition} times")),
     });

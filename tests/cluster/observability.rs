@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use causeway_testkit::harness::{Federation, Node, SOON, causeway, wait};
+use causeway_testkit::harness::{Federation, Node, TEST_TIMEOUT, causeway, wait};
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
 use serde_json::Value;
@@ -15,7 +15,7 @@ fn lines(node: &Node, trace: &str) -> Vec<String> {
 /// Waits until each node has logged the trace in a line with this text.
 fn seen(federation: &Federation, trace: &str, what: &[(&str, &str)]) {
     for (name, word) in what {
-        wait(&format!("trace {trace} at {name}, with {word:?}"), SOON, || {
+        wait(&format!("trace {trace} at {name}, with {word:?}"), TEST_TIMEOUT, || {
             let found = lines(federation.node(name), trace);
             if found.iter().any(|l| l.contains(word)) { Ok(()) } else { Err(format!("{found:#?}")) }
         });
@@ -64,7 +64,7 @@ fn one_trace_id_goes_through_both_datacenters() {
     // A name that was never queried, so that the agent subscribes to it. If the response takes too long, the subscription continues without
     // the query; then another name is needed.
     let mut questions = 0;
-    let name = wait("an answer about a new name", SOON, || {
+    let name = wait("an answer about a new name", TEST_TIMEOUT, || {
         questions += 1;
         let name = format!("nobody-{questions}.node.dc2.consul.");
         match agent.dig(&name, RecordType::A)?.code {
@@ -80,7 +80,7 @@ fn one_trace_id_goes_through_both_datacenters() {
             .map(str::to_owned)
             .collect()
     };
-    let trace = wait("the question in the agent's log", SOON, || {
+    let trace = wait("the question in the agent's log", TEST_TIMEOUT, || {
         let id = |line: &String| Some(line.split("trace=").nth(1)?.chars().take(32).collect::<String>());
         answered(&name).first().and_then(id).ok_or_else(|| "no such line".to_owned())
     });
@@ -139,7 +139,7 @@ fn metrics_and_clocks_are_shown() {
         ("dc1-agent.node.consul.", ResponseCode::NoError),
         ("nothing.service.consul.", ResponseCode::NXDomain),
     ] {
-        wait(name, SOON, || {
+        wait(name, TEST_TIMEOUT, || {
             questions += 1;
             let reply = agent.dig(name, RecordType::A)?;
             if reply.code == code { Ok(()) } else { Err(format!("{reply:?}")) }
@@ -148,7 +148,7 @@ fn metrics_and_clocks_are_shown() {
 
     let questions = format!("consul_dns_domain_query_count {questions}");
     assert_eq!(agent.get("/v1/kv/a?dc=dc2").code, 404);
-    wait("the agent's figures", SOON, || {
+    wait("the agent's figures", TEST_TIMEOUT, || {
         let text = agent.get("/v1/agent/metrics?format=prometheus").ok()?.text();
         let expected = [
             "consul_http_requests{",
@@ -165,7 +165,7 @@ fn metrics_and_clocks_are_shown() {
     });
 
     // The JSON contains the last complete interval.
-    wait("the interval with the questions", 2 * SOON, || {
+    wait("the interval with the questions", 2 * TEST_TIMEOUT, || {
         let json = agent.get("/v1/agent/metrics").json()?;
         let counters = names(&json, "Counters");
         let samples = names(&json, "Samples");
@@ -180,7 +180,7 @@ fn metrics_and_clocks_are_shown() {
 
     let server = federation.node("dc1-server-1");
     let host = server.get("/v1/agent/host").json().unwrap()["Host"]["hostname"].as_str().unwrap().to_owned();
-    wait("a server's figures under Consul's names", 2 * SOON, || {
+    wait("a server's figures under Consul's names", 2 * TEST_TIMEOUT, || {
         assert_eq!(agent.put("/v1/kv/measured", "x").code, 200);
         let text = agent.get("/v1/agent/metrics?format=prometheus").ok()?.text();
         assert!(text.contains("# HELP consul_http_requests consul_http_requests\n# TYPE"), "{text}");
@@ -197,7 +197,7 @@ fn metrics_and_clocks_are_shown() {
         let dated = json["Timestamp"].as_str().is_some_and(|t| t.ends_with("0 +0000 UTC"));
         if whole && dated { Ok(()) } else { Err(json.to_string()) }
     });
-    wait("the gateway's figures", SOON, || {
+    wait("the gateway's figures", TEST_TIMEOUT, || {
         let text = federation.node("dc1-gateway").get("/v1/agent/metrics?format=prometheus").ok()?.text();
         if text.contains("causeway_gateway_") && text.contains("dc2") { Ok(()) } else { Err(text) }
     });
@@ -209,13 +209,13 @@ fn metrics_and_clocks_are_shown() {
         (refused.code, refused.text().as_str()),
         (415, "Prometheus is not enabled since its retention time is not positive")
     );
-    wait("gauges", SOON, || {
+    wait("gauges", TEST_TIMEOUT, || {
         let json = other.get("/v1/agent/metrics").json()?;
         if json["Gauges"].as_array().is_some_and(|g| !g.is_empty()) { Ok(()) } else { Err(json.to_string()) }
     });
 
     // Both clocks are this machine's, but a busy one delays single measurements. A gateway may learn its servers only after the link is up.
-    let own = wait("the servers of both datacenters, and no skew", SOON, || {
+    let own = wait("the servers of both datacenters, and no skew", TEST_TIMEOUT, || {
         let out = Command::new(causeway())
             .args(["members", "-wan", "-detailed", &format!("-http-addr=127.0.0.1:{}", agent.http)])
             .output()
@@ -254,7 +254,7 @@ fn the_log_is_followed() {
         .unwrap();
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
     let mut raw = std::net::TcpStream::connect(("127.0.0.1", agent.http)).unwrap();
-    raw.set_read_timeout(Some(SOON)).unwrap();
+    raw.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
     raw.write_all(b"GET /v1/agent/monitor?loglevel=debug HTTP/1.1\r\nHost: a\r\n\r\n").unwrap();
     let mut head = [0u8; 64];
     assert!(raw.read(&mut head).unwrap() > 12 && head.starts_with(b"HTTP/1.1 200"), "{head:?}");
@@ -273,7 +273,7 @@ fn the_log_is_followed() {
         }
         seen
     });
-    wait("both followers hear of a request", SOON, || {
+    wait("both followers hear of a request", TEST_TIMEOUT, || {
         let _ = agent.get("/v1/status/leader");
         if json_follower.is_finished() && text.is_finished() { Ok(()) } else { Err("not yet".to_owned()) }
     });
@@ -314,7 +314,7 @@ fn each_link_is_shown() {
         Ok(found)
     };
     let received = |link: &Value, class: &str| link["Bytes"][class]["Received"].as_u64().unwrap_or(0);
-    let before = wait("a link with all its figures", SOON, || {
+    let before = wait("a link with all its figures", TEST_TIMEOUT, || {
         let found = look(agent, "dc2")?;
         let link = chosen(&found, "dc2")?;
         let whole = link["MtuBytes"].as_u64() > Some(1200) && link["RttUs"].is_u64() && link["ClockSkewMs"].is_i64();
@@ -334,7 +334,7 @@ fn each_link_is_shown() {
     assert!(link["LostPackets"].is_u64() && link["SentPackets"].as_u64() > Some(0), "{link}");
 
     // The two responses are not simultaneous, and the link may have been replaced in between.
-    wait("both ends to tell of one link", SOON, || {
+    wait("both ends to tell of one link", TEST_TIMEOUT, || {
         let near = look(gateway, "dc2")?;
         let far = look(federation.node("dc2-gateway"), "dc1")?;
         let near = chosen(&near, "dc2")?;
@@ -350,7 +350,7 @@ fn each_link_is_shown() {
 
     // Calls count as RPC traffic.
     let mut first: Option<Value> = None;
-    wait("bytes of calls", SOON, || {
+    wait("bytes of calls", TEST_TIMEOUT, || {
         assert_eq!(agent.get("/v1/kv/a?dc=dc2").code, 404);
         let found = look(gateway, "dc2")?;
         let now = chosen(&found, "dc2")?;
@@ -362,7 +362,7 @@ fn each_link_is_shown() {
     });
 
     // The TCP standby. Its packets are the kernel's, so there are no statistics of them.
-    let tcp = wait("a TCP link that stands by", SOON, || {
+    let tcp = wait("a TCP link that stands by", TEST_TIMEOUT, || {
         let found = look(gateway, "dc2")?;
         let datacenters = found["Sites"].as_array().into_iter().flatten();
         let mut links = datacenters.flat_map(|s| s["Links"].as_array().into_iter().flatten());
@@ -389,7 +389,7 @@ fn each_link_is_shown() {
     let traces = federation.dir.0.join("qlog");
     gateway.edit_config(|config| config["gateway"]["qlog_dir"] = Value::from(traces.to_str().unwrap()));
     assert_eq!(gateway.put("/v1/agent/reload", "").code, 200);
-    wait("a trace of the link that was made anew", SOON, || {
+    wait("a trace of the link that was made anew", TEST_TIMEOUT, || {
         let files = std::fs::read_dir(&traces).map_err(|e| e.to_string())?;
         let longest = files.flatten().filter_map(|f| f.metadata().ok()).map(|m| m.len()).max();
         if longest > Some(2000) { Ok(()) } else { Err(format!("{longest:?}")) }
@@ -439,7 +439,7 @@ fn renewed_certificates_are_taken_up_without_a_restart() {
         std::fs::rename(file(1, "-key"), file(0, "-key")).unwrap();
         std::fs::rename(file(1, ""), file(0, "")).unwrap();
         // Files are checked every 10 s. A check may fall between the two renames.
-        wait(&format!("the renewed certificate of the {kind}"), SOON, || {
+        wait(&format!("the renewed certificate of the {kind}"), TEST_TIMEOUT, || {
             let answer = agent.get("/v1/kv/a?dc=dc2");
             assert_eq!(answer.code, 404, "calls go on meanwhile: {}", answer.text());
             if shown(port)? == new { Ok(()) } else { Err("still the old one".into()) }

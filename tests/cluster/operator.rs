@@ -5,7 +5,7 @@ use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use causeway_testkit::harness::{Federation, Node, SOON, causeway, http, wait};
+use causeway_testkit::harness::{Federation, Node, TEST_TIMEOUT, causeway, http, wait};
 use serde_json::{Value, json};
 
 /// Runs a command against a node. Returns whether it succeeded, and its output.
@@ -44,7 +44,7 @@ fn peers(at: &Node) -> Result<Vec<(String, String, String, String)>, String> {
 /// Waits until exactly these servers exist and vote.
 fn voters(at: &Node, expected: &[&str]) {
     let expected: BTreeSet<_> = expected.iter().map(|name| (*name).to_owned()).collect();
-    wait(&format!("{expected:?} to be the voters"), SOON, || {
+    wait(&format!("{expected:?} to be the voters"), TEST_TIMEOUT, || {
         let rows = peers(at)?;
         let found: BTreeSet<_> = rows.iter().filter(|row| row.3 == "true").map(|row| row.0.clone()).collect();
         if found == expected && rows.len() == expected.len() { Ok(()) } else { Err(format!("{rows:?}")) }
@@ -52,7 +52,7 @@ fn voters(at: &Node, expected: &[&str]) {
 }
 
 fn health(at: &Node, code: u16, tolerance: u64) -> Value {
-    wait(&format!("health to be {code}, tolerance {tolerance}"), SOON, || {
+    wait(&format!("health to be {code}, tolerance {tolerance}"), TEST_TIMEOUT, || {
         let answer = at.get("/v1/operator/autopilot/health");
         // The status is 429 while the cluster is unhealthy.
         let health: Value = serde_json::from_str(&answer.text()).map_err(|e| e.to_string())?;
@@ -65,7 +65,7 @@ fn health(at: &Node, code: u16, tolerance: u64) -> Value {
 fn servers_come_go_and_hand_over() {
     let mut federation = Federation::prepare("operator", 1, 4);
     federation.configure(|node| {
-        if node.part != causeway_testkit::harness::Part::Server {
+        if node.role != causeway_testkit::harness::NodeKind::Server {
             return json!({});
         }
         json!({
@@ -91,7 +91,7 @@ fn servers_come_go_and_hand_over() {
     let shown = run(agent(), "operator autopilot get-config").1;
     assert!(shown.contains("MaxTrailingLogs = 600\nMinQuorum = 4\nServerStabilizationTime = 2s\n"), "{shown}");
 
-    let stored = wait("the files' config entries to be in the log", SOON, || {
+    let stored = wait("the files' config entries to be in the log", TEST_TIMEOUT, || {
         agent().get("/v1/config/proxy-defaults/global").json().map_err(|e| e.to_string())
     });
     assert_eq!(stored["Config"], json!({"a": 1}));
@@ -116,7 +116,7 @@ fn servers_come_go_and_hand_over() {
     };
     let goes_on = |more| {
         let expected = written.load(Ordering::SeqCst) + more;
-        wait("writes to go on", SOON, || match written.load(Ordering::SeqCst) {
+        wait("writes to go on", TEST_TIMEOUT, || match written.load(Ordering::SeqCst) {
             n if n >= expected || writer.is_finished() => Ok(()),
             n => Err(format!("{n} of {expected}")),
         });
@@ -126,7 +126,7 @@ fn servers_come_go_and_hand_over() {
     assert_eq!(moved, (true, "Success\n".to_owned()));
 
     goes_on(20);
-    wait("all servers to know the new leader", SOON, || match federation.leader("dc1") {
+    wait("all servers to know the new leader", TEST_TIMEOUT, || match federation.leader("dc1") {
         leader if leader == heir => Ok(()),
         leader => Err(leader),
     });
@@ -142,7 +142,7 @@ fn servers_come_go_and_hand_over() {
     let dead = ["dc1-server-1", "dc1-server-2", "dc1-server-3"].into_iter().find(|n| *n != heir && *n != old).unwrap();
     federation.node_mut(dead).kill();
     // On a busy machine, another server may be unhealthy first.
-    let found = wait("the dead server to be unhealthy", SOON, || {
+    let found = wait("the dead server to be unhealthy", TEST_TIMEOUT, || {
         let ill = health(federation.agent("dc1"), 429, 0);
         let found = ill["Servers"].as_array().unwrap().iter().find(|s| s["Name"] == dead).unwrap().clone();
         if found["Healthy"] == false { Ok(found) } else { Err(ill.to_string()) }
@@ -158,7 +158,7 @@ fn servers_come_go_and_hand_over() {
     let living: Vec<&str> = [heir, old.as_str(), "dc1-server-4"].to_vec();
     voters(agent(), &living);
     health(agent(), 200, 1);
-    wait("the command to show a healthy cluster", SOON, || {
+    wait("the command to show a healthy cluster", TEST_TIMEOUT, || {
         let state = run(agent(), "operator autopilot state").1;
         let healthy = state.starts_with("Healthy:                      true\n");
         if healthy && state.contains("Status:          leader") { Ok(()) } else { Err(state) }
@@ -175,7 +175,7 @@ fn servers_come_go_and_hand_over() {
     federation.node_mut("dc1-server-4").kill();
     let agent = || federation.agent("dc1");
     for name in [heir, &old] {
-        wait(&format!("{name} to see its end"), SOON, || {
+        wait(&format!("{name} to see its end"), TEST_TIMEOUT, || {
             let members = federation.node(name).get("/v1/agent/members").json()?;
             let fourth = members.as_array().and_then(|all| all.iter().find(|m| m["Name"] == "dc1-server-4"));
             // 4: failed.

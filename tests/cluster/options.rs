@@ -5,14 +5,14 @@ use std::net::UdpSocket;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use causeway_testkit::harness::{Federation, Node, Part, SOON, causeway, wait, wait_for_log};
+use causeway_testkit::harness::{Federation, Node, NodeKind, TEST_TIMEOUT, causeway, wait, wait_for_log};
 use hickory_proto::rr::RecordType;
 use serde_json::{Value, json};
 
 /// A single server without TLS.
 fn alone(name: &str, more: &Value) -> (causeway_testkit::harness::Dir, Node) {
     let dir = causeway_testkit::harness::Dir::new(name);
-    let node = Node::new("one", "dc1", Part::Server, &dir.0);
+    let node = Node::new("one", "dc1", NodeKind::Server, &dir.0);
     node.write_config(&config(&node, more));
     (dir, node)
 }
@@ -30,7 +30,7 @@ fn config(node: &Node, more: &Value) -> Value {
 }
 
 fn leads(node: &Node) {
-    wait("a leader", SOON, || match node.get("/v1/status/leader").ok()?.text() {
+    wait("a leader", TEST_TIMEOUT, || match node.get("/v1/status/leader").ok()?.text() {
         text if text.len() > 4 => Ok(()),
         text => Err(text),
     });
@@ -61,13 +61,13 @@ fn a_reload_takes_up_all_that_consul_reloads_or_nothing() {
     let (_held, mut node) = alone("options-reload", &before);
     node.start();
     leads(&node);
-    wait("the services", SOON, || {
+    wait("the services", TEST_TIMEOUT, || {
         if services(&node) == ["both", "old"] { Ok(()) } else { Err(format!("{:?}", services(&node))) }
     });
-    wait("the first watch", SOON, || if touched(&first) > 0 { Ok(()) } else { Err("not run".into()) });
+    wait("the first watch", TEST_TIMEOUT, || if touched(&first) > 0 { Ok(()) } else { Err("not run".into()) });
 
     let ttl = |node: &Node| node.dig("one.node.consul.", RecordType::A).map(|reply| reply.ttl);
-    wait("the TTL of before", SOON, || match ttl(&node)? {
+    wait("the TTL of before", TEST_TIMEOUT, || match ttl(&node)? {
         Some(5) => Ok(()),
         other => Err(format!("{other:?}")),
     });
@@ -75,7 +75,7 @@ fn a_reload_takes_up_all_that_consul_reloads_or_nothing() {
     let members = |node: &Node| {
         Ok::<_, String>(node.get("/v1/agent/metrics?format=prometheus").ok()?.text().contains("consul_members"))
     };
-    wait("the metric of members", SOON, || if members(&node)? { Ok(()) } else { Err("not there".into()) });
+    wait("the metric of members", TEST_TIMEOUT, || if members(&node)? { Ok(()) } else { Err("not there".into()) });
 
     // Each of these files is refused with a reason, and none of its other changes is applied.
     let after = json!({
@@ -128,7 +128,7 @@ fn a_reload_takes_up_all_that_consul_reloads_or_nothing() {
     let address = format!("http://127.0.0.1:{}", node.http);
     let reload = Command::new(causeway()).args(["reload", "-http-addr", &address]).output().unwrap();
     assert!(reload.status.success(), "{}", String::from_utf8_lossy(&reload.stderr));
-    wait("all of it", SOON, || {
+    wait("all of it", TEST_TIMEOUT, || {
         let port = node.get("/v1/agent/service/both").json()?["Port"].clone();
         let meta = node.get("/v1/catalog/node/one").json()?["Node"]["Meta"]["rack"].clone();
         let checks = node.get("/v1/agent/checks").text();
@@ -146,15 +146,17 @@ fn a_reload_takes_up_all_that_consul_reloads_or_nothing() {
 
     let ended = touched(&first);
     node.put("/v1/kv/k", "v").ok().unwrap();
-    wait("the second watch to see the key", SOON, || if touched(&second) > 1 { Ok(()) } else { Err("not yet".into()) });
+    wait("the second watch to see the key", TEST_TIMEOUT, || {
+        if touched(&second) > 1 { Ok(()) } else { Err("not yet".into()) }
+    });
     assert_eq!(touched(&first), ended, "the watch of before has ended");
-    wait("metrics without it", SOON, || if members(&node)? { Err("still there".into()) } else { Ok(()) });
+    wait("metrics without it", TEST_TIMEOUT, || if members(&node)? { Err("still there".into()) } else { Ok(()) });
 
     // A separate reload, since the server may notice a closed connection only after it has accepted the next one. One connection is held,
     // so that the next exceeds the limit: a new one each time, since it may itself be refused for that reason.
     node.write_config(&config(&node, &with("limits", json!({"http_max_conns_per_client": 1}))));
     node.put("/v1/agent/reload", "").ok().unwrap();
-    wait("the bound on connections", SOON, || {
+    wait("the bound on connections", TEST_TIMEOUT, || {
         let _held = std::net::TcpStream::connect(("127.0.0.1", node.http)).unwrap();
         match node.get("/v1/agent/self").code {
             429 => Ok(()),
@@ -178,10 +180,10 @@ fn the_level_of_the_log_follows_a_reload() {
         .spawn()
         .unwrap();
     let ended = || {
-        wait("an answer", SOON, || node.get("/v1/agent/self").json().map(drop));
+        wait("an answer", TEST_TIMEOUT, || node.get("/v1/agent/self").json().map(drop));
         let debug = || fs::read_to_string(&log).unwrap().matches("DEBUG").count();
         let before = debug();
-        wait("debug lines", SOON, || {
+        wait("debug lines", TEST_TIMEOUT, || {
             node.get("/v1/agent/self");
             if debug() > before { Ok(()) } else { Err("none".into()) }
         });
@@ -191,7 +193,7 @@ fn the_level_of_the_log_follows_a_reload() {
         node.write_config(&config(&node, &json!({"log_level": "err"})));
         node.put("/v1/agent/reload", "").ok().unwrap();
         // A line may still be in flight.
-        wait("the end of debug lines", SOON, || {
+        wait("the end of debug lines", TEST_TIMEOUT, || {
             let before = debug();
             for _ in 0..20 {
                 node.get("/v1/agent/self").json()?;
@@ -200,7 +202,7 @@ fn the_level_of_the_log_follows_a_reload() {
         });
         // `auto_reload_config` applies a changed file.
         node.write_config(&config(&node, &json!({"log_level": "err", "services": [{"name": "new"}]})));
-        wait("the service of the changed file", SOON, || match services(&node).as_slice() {
+        wait("the service of the changed file", TEST_TIMEOUT, || match services(&node).as_slice() {
             [name] if name == "new" => Ok(()),
             others => Err(format!("{others:?}")),
         });
@@ -216,7 +218,7 @@ fn the_level_of_the_log_follows_a_reload() {
 #[test]
 fn the_logs_files_and_metrics_for_collectors() {
     let collector = UdpSocket::bind("127.0.0.1:0").unwrap();
-    collector.set_read_timeout(Some(SOON)).unwrap();
+    collector.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
     let logs = causeway_testkit::harness::Dir::new("options-logs");
     let (_held, mut node) = alone(
         "options-collect",
@@ -235,7 +237,7 @@ fn the_logs_files_and_metrics_for_collectors() {
         assert!(all.iter().all(|p| p.file_name().unwrap().to_str().unwrap().starts_with("x-")), "{all:?}");
         all
     };
-    wait("a rotation, and no more than two old files", SOON, || {
+    wait("a rotation, and no more than two old files", TEST_TIMEOUT, || {
         node.get("/v1/agent/self");
         match listed().len() {
             3 => Ok(()),
@@ -262,7 +264,7 @@ fn the_logs_files_and_metrics_for_collectors() {
     let mut packet = [0; 65_536];
 
     // Metrics arrive in several packets, one interval after the other.
-    wait("both metrics", SOON, || {
+    wait("both metrics", TEST_TIMEOUT, || {
         let length = collector.recv(&mut packet).map_err(|e| e.to_string())?;
         seen.push_str(std::str::from_utf8(&packet[..length]).unwrap());
         if seen.contains("site.kvs.apply") && seen.contains(&gauge) { Ok(()) } else { Err(seen.clone()) }
@@ -273,30 +275,30 @@ fn the_logs_files_and_metrics_for_collectors() {
     let moved = json!({"disable_host_node_id": false, "data_dir": node.dir.join("other")});
     node.write_config(&config(&node, &moved));
     node.start();
-    wait("the other start", SOON, || node.get("/v1/agent/self").json().map(drop));
+    wait("the other start", TEST_TIMEOUT, || node.get("/v1/agent/self").json().map(drop));
     assert_eq!(id(&node), first);
 }
 
 #[test]
 fn an_agent_calls_no_more_than_it_may_and_a_server_does_no_more() {
     let mut federation = Federation::prepare("options-rate", 1, 1);
-    federation.configure(|node| match node.part {
-        Part::Server => json!({"limits": {"request_limits": {"mode": "enforcing", "write_rate": 1}}}),
+    federation.configure(|node| match node.role {
+        NodeKind::Server => json!({"limits": {"request_limits": {"mode": "enforcing", "write_rate": 1}}}),
         _ => json!({}),
     });
     for node in &mut federation.nodes {
         node.start();
     }
     federation.leader("dc1");
-    let server = federation.nodes.iter().find(|n| n.part == Part::Server).unwrap();
-    wait("a refused write", SOON, || {
+    let server = federation.nodes.iter().find(|n| n.role == NodeKind::Server).unwrap();
+    wait("a refused write", TEST_TIMEOUT, || {
         let answer = server.put("/v1/kv/a", "b");
         match (answer.code, answer.text()) {
             (429, text) if text.contains("rate limit exceeded, try again later") => Ok(()),
             other => Err(format!("{other:?}")),
         }
     });
-    wait("reads, which have no bound", SOON, || server.get("/v1/catalog/nodes").ok().map(drop));
+    wait("reads, which have no bound", TEST_TIMEOUT, || server.get("/v1/catalog/nodes").ok().map(drop));
 
     // The agent's own limit, set by a reload.
     let agent = federation.agent("dc1");
@@ -304,10 +306,10 @@ fn an_agent_calls_no_more_than_it_may_and_a_server_does_no_more() {
         agent.edit_config(|config| config["limits"] = limits);
         agent.put("/v1/agent/reload", "").ok().unwrap();
     };
-    wait("an answer through the agent", SOON, || agent.get("/v1/catalog/nodes").ok().map(drop));
+    wait("an answer through the agent", TEST_TIMEOUT, || agent.get("/v1/catalog/nodes").ok().map(drop));
 
     rate(json!({"rpc_rate": 0.5, "rpc_max_burst": 1}));
-    wait("a refused call", SOON, || {
+    wait("a refused call", TEST_TIMEOUT, || {
         let answer = agent.get("/v1/catalog/nodes");
         match (answer.code, answer.text()) {
             (429, text) if text.contains("RPC rate limit exceeded") => Ok(()),
@@ -315,7 +317,7 @@ fn an_agent_calls_no_more_than_it_may_and_a_server_does_no_more() {
         }
     });
     rate(json!({}));
-    wait("no bound any more", SOON, || agent.get("/v1/catalog/nodes").ok().map(drop));
+    wait("no bound any more", TEST_TIMEOUT, || agent.get("/v1/catalog/nodes").ok().map(drop));
 }
 
 #[test]

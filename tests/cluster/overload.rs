@@ -6,7 +6,7 @@ use std::net::TcpStream;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use causeway_testkit::harness::{Federation, SOON, wait};
+use causeway_testkit::harness::{Federation, TEST_TIMEOUT, wait};
 
 /// Connections of the greedy client: most of the 200 that an agent accepts from one address.
 const GREEDY_CONNECTIONS: u64 = 120;
@@ -16,7 +16,7 @@ const INSTANCES: usize = 5;
 /// Sends requests over one connection without a pause.
 fn greedy(port: u16, path: &str, stop: &AtomicBool, answers: &AtomicU64) -> std::io::Result<()> {
     let mut stream = TcpStream::connect(("127.0.0.1", port))?;
-    stream.set_read_timeout(Some(SOON))?;
+    stream.set_read_timeout(Some(TEST_TIMEOUT))?;
     let request = format!("GET {path} HTTP/1.1\r\nHost: causeway\r\n\r\n");
     let mut buffer = vec![0; 256 << 10];
     while !stop.load(Ordering::Relaxed) {
@@ -40,7 +40,7 @@ fn a_greedy_client_starves_nobody() {
             .ok()
             .unwrap();
     }
-    wait("the instances in the catalog", SOON, || {
+    wait("the instances in the catalog", TEST_TIMEOUT, || {
         let found = agent.get("/v1/health/service/many").json()?;
         if found.as_array().map_or(0, Vec::len) == INSTANCES { Ok(()) } else { Err("not yet".into()) }
     });
@@ -57,7 +57,7 @@ fn a_greedy_client_starves_nobody() {
             std::thread::spawn(move || greedy(port, &format!("/v1/health/service/many?n={n}"), &stop, &answers))
         })
         .collect();
-    wait("the greedy client to be served", SOON, || match answers.load(Ordering::Relaxed) {
+    wait("the greedy client to be served", TEST_TIMEOUT, || match answers.load(Ordering::Relaxed) {
         n if n > GREEDY_CONNECTIONS => Ok(()),
         n => Err(format!("{n} answers")),
     });

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::process::Command;
 
-use causeway_testkit::harness::{Node, SOON, StopOnDrop, causeway, http, pause, printed, wait};
+use causeway_testkit::harness::{Node, StopOnDrop, TEST_TIMEOUT, causeway, http, poll_delay, printed, wait};
 use serde_json::{Value, json};
 
 use super::acl::{get, text, token, two_datacenters};
@@ -34,7 +34,7 @@ fn the_primary_is_moved_by_a_command_and_nothing_is_lost() {
     let one = federation.agent("dc1");
     let two = federation.agent("dc2");
     let (_, reader) = token(one, &root, "reader", "operator = \"write\" acl = \"read\"", &json!({}));
-    wait("the copy", SOON, || get(two, "/v1/agent/members", &reader).ok().map(drop));
+    wait("the copy", TEST_TIMEOUT, || get(two, "/v1/agent/members", &reader).ok().map(drop));
 
     for (to, reason) in [("dc9", "dc9"), ("", "-to")] {
         let (done, report) = move_to(one, &root, to, &[]);
@@ -61,7 +61,7 @@ fn the_primary_is_moved_by_a_command_and_nothing_is_lost() {
                         if stop.load(std::sync::atomic::Ordering::Relaxed) {
                             break;
                         }
-                        pause();
+                        poll_delay();
                         let body =
                             json!({ "Description": format!("of {datacenter}: {n}"), "Policies": [] }).to_string();
                         let headers = [("X-Consul-Token", root.as_str())];
@@ -84,21 +84,21 @@ fn the_primary_is_moved_by_a_command_and_nothing_is_lost() {
             .collect();
         let ends = StopOnDrop(&stop);
         let moved = |to: &str, at: &Node| {
-            let report = wait(&format!("the move to {to}"), SOON, || match move_to(at, &root, to, &[]) {
+            let report = wait(&format!("the move to {to}"), TEST_TIMEOUT, || match move_to(at, &root, to, &[]) {
                 (true, report) if report.contains("primary datacenter now") => Ok(report),
                 (_, report) => Err(report),
             });
             assert!(report.contains(&format!("Set primary_datacenter = {to:?}")), "{report}");
         };
         moved("dc2", one);
-        wait("both to know", SOON, || match (primary(one, &root)?.0, primary(two, &root)?.0) {
+        wait("both to know", TEST_TIMEOUT, || match (primary(one, &root)?.0, primary(two, &root)?.0) {
             (a, b) if a == "dc2" && b == "dc2" => Ok(()),
             other => Err(format!("{other:?}")),
         });
         // Requested at the other datacenter, too.
         moved("dc1", one);
         moved("dc2", two);
-        wait("tokens that were made at both datacenters", SOON, || {
+        wait("tokens that were made at both datacenters", TEST_TIMEOUT, || {
             let surviving = kept_at.each_ref().map(|surviving| surviving.load(std::sync::atomic::Ordering::Relaxed));
             if surviving.contains(&0) { Err(format!("{surviving:?}")) } else { Ok(()) }
         });
@@ -111,7 +111,7 @@ fn the_primary_is_moved_by_a_command_and_nothing_is_lost() {
         let all = get(node, "/v1/acl/tokens", &root).json()?;
         Ok(all.as_array().unwrap().iter().map(|it| text(it, "AccessorID")).collect())
     };
-    wait("the same at both", SOON, || {
+    wait("the same at both", TEST_TIMEOUT, || {
         let mut here = ids(one)?;
         let mut there = ids(two)?;
         here.sort();
@@ -125,13 +125,13 @@ fn the_primary_is_moved_by_a_command_and_nothing_is_lost() {
     });
 
     // Replication starts a new term with each move.
-    let report = wait("replication to run", SOON, || {
+    let report = wait("replication to run", TEST_TIMEOUT, || {
         let report = primary(one, &root)?.1;
         let is = (&report["SourceDatacenter"], &report["Running"], &report["PrimaryTerm"]);
         if is == (&json!("dc2"), &json!(true), &json!(3)) { Ok(report) } else { Err(report.to_string()) }
     });
     assert!(report["LagMilliseconds"].is_u64(), "{report}");
-    wait("the lag among the metrics", SOON, || {
+    wait("the lag among the metrics", TEST_TIMEOUT, || {
         let metrics = get(federation.node("dc1-server-1"), "/v1/agent/metrics?format=prometheus", &root).ok()?.text();
         if metrics.contains("causeway_acl_replication_lag_seconds") { Ok(()) } else { Err("none".to_owned()) }
     });
@@ -148,13 +148,15 @@ fn the_primary_is_moved_by_a_command_and_nothing_is_lost() {
     }
     let one = federation.agent("dc1");
     let two = federation.agent("dc2");
-    wait("both after a restart", SOON, || match (primary(one, &root)?.0, primary(two, &root)?.0) {
+    wait("both after a restart", TEST_TIMEOUT, || match (primary(one, &root)?.0, primary(two, &root)?.0) {
         (a, b) if a == "dc2" && b == "dc2" => Ok(()),
         other => Err(format!("{other:?}")),
     });
 
     let (_, late) = token(one, &root, "late", "key_prefix \"\" { policy = \"write\" }", &json!({}));
-    wait("a token of dc1, made at the primary", SOON, || two.request("PUT", "/v1/kv/a", &late, "1").ok().map(drop));
+    wait("a token of dc1, made at the primary", TEST_TIMEOUT, || {
+        two.request("PUT", "/v1/kv/a", &late, "1").ok().map(drop)
+    });
 
     // While the primary is down, only `-force` moves it. The former primary follows after it has been told to.
     for node in federation.nodes.iter_mut().filter(|node| node.dc == "dc2") {
@@ -175,11 +177,11 @@ fn the_primary_is_moved_by_a_command_and_nothing_is_lost() {
     }
     let one = federation.agent("dc1");
     let two = federation.agent("dc2");
-    wait("dc2 to be told", SOON, || match move_to(two, &root, "dc1", &["-force"]) {
+    wait("dc2 to be told", TEST_TIMEOUT, || match move_to(two, &root, "dc1", &["-force"]) {
         (true, _) => Ok(()),
         (false, report) => Err(report),
     });
-    wait("dc2 to follow", SOON, || {
+    wait("dc2 to follow", TEST_TIMEOUT, || {
         let there = get(two, "/v1/acl/tokens", &root).json()?.to_string();
         if there.contains("\"alone\"") { Ok(()) } else { Err("not copied".into()) }
     });

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use causeway_testkit::harness::{Federation, SOON, wait};
+use causeway_testkit::harness::{Federation, TEST_TIMEOUT, wait};
 use causeway_testkit::wan::Wan;
 use hickory_proto::rr::RecordType;
 use serde_json::json;
@@ -39,7 +39,7 @@ fn spokes_answer_each_other_through_the_hub() {
     two.put("/v1/agent/service/register", &service("db", 52)).ok().unwrap();
     three.put("/v1/agent/service/register", &service("web", 53)).ok().unwrap();
     for (agent, name, port) in [(two, "web.service.dc3.consul.", 53), (three, "db.service.dc2.consul.", 52)] {
-        wait(name, SOON, || match agent.dig(name, RecordType::SRV)?.ports() {
+        wait(name, TEST_TIMEOUT, || match agent.dig(name, RecordType::SRV)?.ports() {
             ports if ports == [port] => Ok(()),
             ports => Err(format!("{ports:?}")),
         });
@@ -50,14 +50,14 @@ fn spokes_answer_each_other_through_the_hub() {
     assert_eq!(two.get("/v1/catalog/service/web?dc=dc3").json().unwrap().as_array().unwrap().len(), 1);
 
     // The path is shown, with the reasons against others.
-    wait("the way to be shown", SOON, || {
+    wait("the way to be shown", TEST_TIMEOUT, || {
         let list = two.cli(&["federation", "list"]).1;
         let reason = two.cli(&["federation", "why", "dc3"]).1;
         let words = ["dc3 is reached by relay via dc1", "* relay via dc1", "it tells no address that could be dialled"];
         let all = list.contains("relay via dc1") && words.iter().all(|word| reason.contains(word));
         if all { Ok(()) } else { Err(format!("{list}\n{reason}")) }
     });
-    wait("the way back to be shown", SOON, || {
+    wait("the way back to be shown", TEST_TIMEOUT, || {
         let datacenters = three.get("/v1/federation/sites").json()?;
         let dc2 = datacenters.as_array().into_iter().flatten().find(|s| s["Datacenter"] == "dc2").ok_or("no dc2")?;
         let first = &dc2["Candidates"][0];
@@ -70,14 +70,14 @@ fn spokes_answer_each_other_through_the_hub() {
     federation.node_mut("dc1-gateway").kill();
     let two = federation.agent("dc2");
     assert_eq!(two.dig("web.service.dc3.consul.", RecordType::SRV).unwrap().ports(), [53]);
-    wait("a current read to be refused", SOON, || {
+    wait("a current read to be refused", TEST_TIMEOUT, || {
         let answer = two.get("/v1/kv/where?raw&dc=dc3");
         if answer.code == 500 { Ok(()) } else { Err(format!("{}", answer.code)) }
     });
 
     federation.node_mut("dc1-gateway").start();
     let two = federation.agent("dc2");
-    wait("the spokes to be linked again", SOON, || match two.get("/v1/kv/where?raw&dc=dc3") {
+    wait("the spokes to be linked again", TEST_TIMEOUT, || match two.get("/v1/kv/where?raw&dc=dc3") {
         answer if answer.code == 200 && answer.text() == "there" => Ok(()),
         answer => Err(format!("{} {}", answer.code, answer.text())),
     });
@@ -118,7 +118,7 @@ fn each_cable_is_pulled_in_turn() {
     let all = |what: &str| {
         for from in datacenters {
             for to in datacenters {
-                wait(&format!("{what}: {from} to ask {to}"), SOON, || answers(from, to));
+                wait(&format!("{what}: {from} to ask {to}"), TEST_TIMEOUT, || answers(from, to));
             }
         }
     };
@@ -129,7 +129,7 @@ fn each_cable_is_pulled_in_turn() {
         cable.blackout(true);
         // Both sides of the cut refuse with a clear error and do not hang. Reads between all others go on.
         for (from, to) in [("dc1", cut), (other, cut), (cut, "dc1"), (cut, other)] {
-            wait(&format!("{from} to refuse for {to}"), SOON, || {
+            wait(&format!("{from} to refuse for {to}"), TEST_TIMEOUT, || {
                 answers("dc1", other).expect("the other cable is in its place");
                 answers(other, "dc1").expect("the other cable is in its place");
                 answers(cut, cut).expect("its own datacenter needs no cable");

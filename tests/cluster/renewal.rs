@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 use causeway_certs::authority::Authority;
 use causeway_certs::certificates::{Kind, Subject};
 use causeway_certs::material::{Files, Material};
-use causeway_testkit::harness::{Federation, Node, SOON, causeway, wait, wait_for_log};
+use causeway_testkit::harness::{Federation, Node, TEST_TIMEOUT, causeway, wait, wait_for_log};
 use serde_json::json;
 
 const HOUR: Duration = Duration::from_secs(3600);
@@ -57,7 +57,7 @@ fn certificates_renew_themselves() {
     federation.settle();
 
     for (files, key) in &all {
-        wait("a renewed certificate", SOON, || {
+        wait("a renewed certificate", TEST_TIMEOUT, || {
             let material = Material::load(files.clone(), "consul").map_err(|e| e.to_string())?;
             let left = material.not_after().duration_since(now).unwrap_or_default();
             if left > HOUR * 47 { Ok(()) } else { Err(format!("{material:?} ends in {left:?}")) }
@@ -77,7 +77,7 @@ fn certificates_renew_themselves() {
     };
     let gateway = federation.node_mut("dc1-gateway");
     gateway.put("/v1/agent/reload", "").ok().unwrap();
-    wait("a token for another datacenter", SOON, || match admits(gateway) {
+    wait("a token for another datacenter", TEST_TIMEOUT, || match admits(gateway) {
         (true, _) => Ok(()),
         (false, output) => Err(output),
     });
@@ -87,7 +87,7 @@ fn certificates_renew_themselves() {
     federation.settle();
     let gateway = federation.node("dc1-gateway");
     assert!(gateway.log().contains("which is not there: until it is back"), "{}", gateway.log());
-    wait("the refusal of a gateway without the key", SOON, || match admits(gateway) {
+    wait("the refusal of a gateway without the key", TEST_TIMEOUT, || match admits(gateway) {
         (false, output) if output.contains("this gateway cannot sign certificates") => Ok(()),
         other => Err(format!("{other:?}")),
     });
@@ -103,7 +103,7 @@ fn an_end_is_told_wherever_operators_look() {
     }
     let agent = federation.agent("dc1");
     let words = "a certificate in use, which was not renewed, expires in 11 hours: issue another";
-    wait("the last line of a command", SOON, || {
+    wait("the last line of a command", TEST_TIMEOUT, || {
         let address = format!("-http-addr=127.0.0.1:{}", agent.http);
         let out = Command::new(causeway()).args(["members", &address]).output().unwrap();
         let text = String::from_utf8_lossy(&out.stderr).into_owned();
@@ -111,7 +111,7 @@ fn an_end_is_told_wherever_operators_look() {
         if last.starts_with(&format!("Warning: dc1-agent: {words}")) { Ok(()) } else { Err(text) }
     });
     wait_for_log(words, || agent.log());
-    wait("the metrics", SOON, || {
+    wait("the metrics", TEST_TIMEOUT, || {
         let text = agent.get("/v1/agent/metrics?format=prometheus").text();
         let named = ["causeway_certificate_seconds_left", "causeway_authority_seconds_left"];
         if named.iter().all(|name| text.contains(name)) { Ok(()) } else { Err(text) }

@@ -3,11 +3,11 @@
 
 use std::time::{Duration, Instant};
 
-use causeway_testkit::harness::{Federation, Node, Part, SOON, wait};
+use causeway_testkit::harness::{Federation, Node, NodeKind, TEST_TIMEOUT, wait};
 use serde_json::{Value, json};
 
 fn set(federation: &Federation, dc: &str, key: &str, value: &Value) {
-    for node in federation.nodes.iter().filter(|n| n.dc == dc && n.part == Part::Server) {
+    for node in federation.nodes.iter().filter(|n| n.dc == dc && n.role == NodeKind::Server) {
         let mut config: Value = serde_json::from_slice(&std::fs::read(node.dir.join("config.json")).unwrap()).unwrap();
         config[key] = value.clone();
         node.write_config(&config);
@@ -19,7 +19,7 @@ fn set(federation: &Federation, dc: &str, key: &str, value: &Value) {
 
 /// Waits until a datacenter's only replication has this state, and returns it.
 fn copy(federation: &Federation, dc: &str, state: &str) -> Value {
-    wait(&format!("the copy in {dc} to be {state}"), SOON, || {
+    wait(&format!("the copy in {dc} to be {state}"), TEST_TIMEOUT, || {
         let copies = federation.agent(dc).get("/v1/internal/replication").json()?;
         if copies[0]["State"] == state { Ok(copies[0].clone()) } else { Err(copies.to_string()) }
     })
@@ -27,7 +27,7 @@ fn copy(federation: &Federation, dc: &str, state: &str) -> Value {
 
 fn arrives(federation: &Federation, key: &str, value: Option<&str>) -> Duration {
     let began = Instant::now();
-    wait(&format!("{key} to be {value:?}"), SOON, || {
+    wait(&format!("{key} to be {value:?}"), TEST_TIMEOUT, || {
         let found = federation.agent("dc1").get(&format!("/v1/kv/{key}?raw&consistent"));
         match (found.code, value) {
             (404, None) => Ok(()),
@@ -40,7 +40,7 @@ fn arrives(federation: &Federation, key: &str, value: Option<&str>) -> Duration 
 
 /// Waits until the list of jobs shows that this one ran.
 fn ran(node: &Node, name: &str) {
-    wait(&format!("runs of {name} at {}", node.name), SOON, || {
+    wait(&format!("runs of {name} at {}", node.name), TEST_TIMEOUT, || {
         let all = node.get("/v1/operator/jobs").json()?;
         let job = all.as_array().into_iter().flatten().find(|job| job["Name"] == name);
         if job.is_some_and(|job| job["Runs"].as_u64() > Some(0)) { Ok(()) } else { Err(all.to_string()) }
@@ -99,7 +99,7 @@ fn a_prefix_is_copied_one_way() {
     let before = federation.agent("dc1").get("/v1/kv/from-dc2/050").json().unwrap();
     let leader = federation.leader("dc1");
     federation.node_mut(&leader).kill();
-    let next = wait("a new leader to be in sync", SOON, || {
+    let next = wait("a new leader to be in sync", TEST_TIMEOUT, || {
         let copies = federation.agent("dc1").get("/v1/internal/replication").json()?;
         if copies[0]["State"] == "in-sync" { Ok(copies[0].clone()) } else { Err(copies.to_string()) }
     });
@@ -112,7 +112,7 @@ fn a_prefix_is_copied_one_way() {
     // While the link is down, the lag grows and the error is reported. Afterwards replication continues.
     federation.node_mut("dc2-gateway").kill();
     // A copy is also behind while it writes the last change.
-    wait("the error of the copy", SOON, || {
+    wait("the error of the copy", TEST_TIMEOUT, || {
         let cut = copy(&federation, "dc1", "behind");
         if cut["Error"].as_str().is_some_and(|error| !error.is_empty()) { Ok(()) } else { Err(cut.to_string()) }
     });
@@ -121,7 +121,7 @@ fn a_prefix_is_copied_one_way() {
         federation.agent("dc1").get("/v1/internal/replication").json().map(|c| c[0]["LagMs"].as_u64().unwrap_or(0))
     };
     let then = lag(&federation).unwrap();
-    wait("the lag to grow", SOON, || match lag(&federation)? {
+    wait("the lag to grow", TEST_TIMEOUT, || match lag(&federation)? {
         now if now > then + 1000 => Ok(()),
         now => Err(format!("{now} ms")),
     });
@@ -129,7 +129,7 @@ fn a_prefix_is_copied_one_way() {
     federation.agent("dc2").put("/v1/kv/shared/meanwhile", "3").ok().unwrap();
     federation.node_mut("dc2-gateway").start();
     println!("written while cut off, there after {:?}", arrives(&federation, "from-dc2/meanwhile", Some("3")));
-    let metrics = wait("the metrics", SOON, || {
+    let metrics = wait("the metrics", TEST_TIMEOUT, || {
         let leader = federation.leader("dc1");
         let text = federation.node(&leader).get("/v1/agent/metrics?format=prometheus").text();
         if text.contains("causeway_replication_lag_seconds") { Ok(text) } else { Err("none".into()) }
@@ -193,7 +193,7 @@ fn prepared_queries_of_the_primary_are_known_elsewhere() {
     // The query `geo` at dc2: its TTL, and the datacenter it was replicated from.
     let known = |ttl: &str, from: &Value| {
         let began = Instant::now();
-        wait(&format!("geo of {from} with {ttl}"), SOON, || {
+        wait(&format!("geo of {from} with {ttl}"), TEST_TIMEOUT, || {
             let all = copy.get("/v1/query").json()?;
             let found: Vec<_> = all.as_array().into_iter().flatten().filter(|q| q["Name"] == "geo").collect();
             match found.as_slice() {
@@ -233,13 +233,13 @@ fn prepared_queries_of_the_primary_are_known_elsewhere() {
 
     known("8s", &json!("dc1"));
     assert_eq!(causeway_testkit::harness::http::request(primary.http, "DELETE", &path, b"").code, 200);
-    wait("the copy to go", SOON, || match copy.get("/v1/query").json()? {
+    wait("the copy to go", TEST_TIMEOUT, || match copy.get("/v1/query").json()? {
         Value::Array(all) if all.is_empty() => Ok(()),
         other => Err(other.to_string()),
     });
 
     copy.put("/v1/agent/service/register", r#"{"Name":"web","Check":{"TTL":"600s"}}"#).ok().unwrap();
-    wait("the catalogue of dc2 to be known at dc1", SOON, || {
+    wait("the catalogue of dc2 to be known at dc1", TEST_TIMEOUT, || {
         let response = primary.get("/v1/internal/federation").json()?;
         let datacenters = response["Sites"].as_array().cloned().unwrap_or_default();
         let of = |dc: &str| datacenters.iter().find(|s| s["Datacenter"] == dc).map(|s| s["Catalogue"].clone());

@@ -4,7 +4,7 @@
 use std::io::{ErrorKind, Read};
 use std::net::{TcpListener, TcpStream};
 
-use causeway_testkit::harness::{Federation, Node, SOON, http, pause, wait};
+use causeway_testkit::harness::{Federation, Node, TEST_TIMEOUT, http, poll_delay, wait};
 use hickory_proto::rr::{RData, RecordType};
 use serde_json::json;
 
@@ -17,7 +17,7 @@ fn connected(service: &Node, program: &Node) -> (TcpStream, TcpStream) {
     let port = listener.local_addr().unwrap().port();
     let db = json!({"Name": "db", "Address": "127.0.0.1", "Port": port}).to_string();
     service.put("/v1/agent/service/register", &db).ok().unwrap();
-    wait("a connection that ends beside the service", SOON, || {
+    wait("a connection that ends beside the service", TEST_TIMEOUT, || {
         let at = match program.dig(&format!("db.service.{}.consul.", service.dc), RecordType::A)?.answers.as_slice() {
             [RData::A(a)] if a.0.octets()[1] >= 64 => a.0,
             other => return Err(format!("{other:?}")),
@@ -27,12 +27,12 @@ fn connected(service: &Node, program: &Node) -> (TcpStream, TcpStream) {
         let far = loop {
             match (listener.accept(), near.peek(&mut [0])) {
                 (Ok((far, _)), _) => break far,
-                (Err(_), Err(e)) if e.kind() == ErrorKind::WouldBlock => pause(),
+                (Err(_), Err(e)) if e.kind() == ErrorKind::WouldBlock => poll_delay(),
                 (Err(_), ended) => return Err(format!("{ended:?}")),
             }
         };
         far.set_nonblocking(false).unwrap();
-        far.set_read_timeout(Some(SOON)).unwrap();
+        far.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
         let figures = service.get("/v1/agent/metrics?format=prometheus").text();
         let open = figures.lines().any(|line| line.starts_with("causeway_flows_open{"));
         if open { Ok((near, far)) } else { Err("it ends at the gateway".to_owned()) }
@@ -78,22 +78,22 @@ fn whoever_shows_a_revoked_certificate_is_cut_off_and_nobody_else() {
     let before = server.calls("Kv/Get");
     let waiting =
         std::thread::spawn(move || http::request(port, "GET", &format!("/v1/kv/a?index={index}&wait=10m"), b"").code);
-    wait("the read that waits", SOON, || {
+    wait("the read that waits", TEST_TIMEOUT, || {
         if server.calls("Kv/Get") > before { Ok(()) } else { Err("not seen in the log".into()) }
     });
 
     let (_program, mut service) = connected(server, other);
     make(&certs, "tls cert revoke dc1-cli-consul-0.pem dc1-client-consul-0.pem dc2-gateway-consul-0.pem");
-    wait("the end of the connection by HTTPS", SOON, || revoked_connection.ends());
+    wait("the end of the connection by HTTPS", TEST_TIMEOUT, || revoked_connection.ends());
     assert!(taken.call(server.wan).is_err(), "was let in again");
     well.get("/v1/status/leader").unwrap();
     assert_eq!(waiting.join().unwrap(), 500, "an agent's read went on");
-    wait("the end of the agent's calls", SOON, || match agent.get("/v1/kv/a").code {
+    wait("the end of the agent's calls", TEST_TIMEOUT, || match agent.get("/v1/kv/a").code {
         500 => Ok(()),
         code => Err(code.to_string()),
     });
     assert_eq!(server.get("/v1/kv/a?raw").text(), "1");
-    wait("the end of the link", SOON, || match server.get("/v1/kv/a?dc=dc2").code {
+    wait("the end of the link", TEST_TIMEOUT, || match server.get("/v1/kv/a?dc=dc2").code {
         500 => Ok(()),
         code => Err(code.to_string()),
     });
@@ -105,7 +105,7 @@ fn whoever_shows_a_revoked_certificate_is_cut_off_and_nobody_else() {
     let gateway = federation.node_mut("dc2-gateway");
     gateway.kill();
     gateway.start();
-    let log = wait("the refusal to start", SOON, || match gateway.child.as_mut().unwrap().try_wait() {
+    let log = wait("the refusal to start", TEST_TIMEOUT, || match gateway.child.as_mut().unwrap().try_wait() {
         Ok(Some(_)) => Ok(gateway.log()),
         other => Err(format!("{other:?}")),
     });

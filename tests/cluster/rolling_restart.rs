@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use causeway_testkit::harness::{self, Federation, Node, Part, SOON, http, wait};
+use causeway_testkit::harness::{self, Federation, Node, NodeKind, TEST_TIMEOUT, http, wait};
 use serde_json::{Value, json};
 
 /// Outcome of the writes.
@@ -50,7 +50,7 @@ impl Load {
                             _ => seen.failed.push(format!("{client}/{n}: {}, then {}", first.text(), second.text())),
                         }
                         drop(seen);
-                        harness::beat(began + Duration::from_millis(50));
+                        harness::pace_until(began + Duration::from_millis(50));
                     }
                 })
             })
@@ -60,7 +60,7 @@ impl Load {
 
     fn goes_on(&self, more: usize) {
         let expected = self.seen.lock().unwrap().written + more;
-        wait("writes to go on", SOON, || match self.seen.lock().unwrap().written {
+        wait("writes to go on", TEST_TIMEOUT, || match self.seen.lock().unwrap().written {
             n if n >= expected => Ok(()),
             n => Err(format!("{n} of {expected}")),
         });
@@ -87,7 +87,7 @@ fn stat(node: &Node, key: &str) -> Result<u64, String> {
 /// Starts a server and waits until it follows a leader. The other servers may still report its state from before.
 fn restart(node: &mut Node) {
     node.start();
-    wait("the server to follow a leader", SOON, || match node.get("/v1/kv/load?stale&keys") {
+    wait("the server to follow a leader", TEST_TIMEOUT, || match node.get("/v1/kv/load?stale&keys") {
         answer if answer.header("x-consul-knownleader") == Some("true") => Ok(()),
         answer => Err(format!("{} {:?}", answer.text(), answer.headers)),
     });
@@ -95,7 +95,7 @@ fn restart(node: &mut Node) {
 
 /// Waits until all three servers are healthy voters and have caught up.
 fn well(at: &Node) {
-    wait("three healthy voters", SOON, || {
+    wait("three healthy voters", TEST_TIMEOUT, || {
         let answer = at.get("/v1/operator/autopilot/health");
         let health: Value = serde_json::from_str(&answer.text()).map_err(|e| e.to_string())?;
         let voters =
@@ -106,8 +106,8 @@ fn well(at: &Node) {
 
 fn three(name: &str, more: &Value) -> Federation {
     let mut federation = Federation::prepare(name, 1, 3);
-    federation.configure(|node| match node.part {
-        Part::Server => {
+    federation.configure(|node| match node.role {
+        NodeKind::Server => {
             // Consul's default multiplier: a pause of a busy machine must not trigger an election.
             let mut config = json!({"performance": {"raft_multiplier": 5}});
             config.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
@@ -115,7 +115,7 @@ fn three(name: &str, more: &Value) -> Federation {
         }
         _ => json!({}),
     });
-    federation.wait_for_servers();
+    federation.extend_rpc_timeouts();
     federation.nodes.iter_mut().for_each(Node::start);
     federation.settle();
     well(federation.agent("dc1"));
@@ -127,7 +127,7 @@ fn a_rolling_restart_fails_no_write_that_is_asked_for_twice() {
     let mut federation = three("rolling", &json!({"autopilot": {"server_stabilization_time": "1s"}}));
     let load = Load::start(federation.agent("dc1").http, 4);
     load.goes_on(40);
-    let before = wait("the term", SOON, || stat(federation.node("dc1-server-1"), "term"));
+    let before = wait("the term", TEST_TIMEOUT, || stat(federation.node("dc1-server-1"), "term"));
     let mut left = BTreeSet::from(["dc1-server-1", "dc1-server-2", "dc1-server-3"]);
     let mut handed = 0;
 
@@ -146,7 +146,7 @@ fn a_rolling_restart_fails_no_write_that_is_asked_for_twice() {
     }
 
     // The server that was restarted last may not accept HTTP requests yet.
-    let after = wait("the term", SOON, || stat(federation.node("dc1-server-1"), "term"));
+    let after = wait("the term", TEST_TIMEOUT, || stat(federation.node("dc1-server-1"), "term"));
     let (written, retried) = load.end(federation.agent("dc1"));
     println!("{written} writes, {retried} asked for twice; terms {before} to {after}, {handed} handed over");
     assert!(handed > 0, "a leader was among them");
@@ -164,9 +164,9 @@ fn a_server_that_was_away_catches_up_under_load() {
     federation.node_mut(away).kill();
 
     // More entries than the leader keeps in its log, so that the follower needs a snapshot.
-    let has = wait("the last index", SOON, || stat(federation.node(&leader), "last_log_index"));
+    let has = wait("the last index", TEST_TIMEOUT, || stat(federation.node(&leader), "last_log_index"));
     load.goes_on(300);
-    wait("the leader to cut its log", SOON, || match stat(federation.node(&leader), "last_snapshot_index")? {
+    wait("the leader to cut its log", TEST_TIMEOUT, || match stat(federation.node(&leader), "last_snapshot_index")? {
         index if index > has + 10 => Ok(()),
         index => Err(format!("a snapshot up to {index}, and the follower has up to {has}")),
     });
@@ -178,7 +178,7 @@ fn a_server_that_was_away_catches_up_under_load() {
     assert!(!behind.contains("panicked"), "{behind}");
     let (written, retried) = load.end(federation.agent("dc1"));
     assert_eq!(retried, 0, "a follower that is away disturbs nobody");
-    wait("all at the server that was away", SOON, || {
+    wait("all at the server that was away", TEST_TIMEOUT, || {
         let keys = federation.node(away).get("/v1/kv/load/?keys&stale").json()?;
         let found = keys.as_array().map_or(0, Vec::len);
         if found == written { Ok(()) } else { Err(format!("{found} of {written}")) }

@@ -6,7 +6,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use causeway_testkit::harness::dns::query_at;
-use causeway_testkit::harness::{Dir, SOON, causeway, printed, wait, wait_for_log};
+use causeway_testkit::harness::{Dir, TEST_TIMEOUT, causeway, printed, wait, wait_for_log};
 use hickory_proto::rr::RecordType;
 use serde_json::Value;
 
@@ -57,7 +57,7 @@ fn secrets_of_all_datacenters_are_replaced_from_one_place() {
 
     // Repeats a command until it succeeds: after any interruption it continues where it stopped.
     let run = |line: &str| {
-        wait(line, SOON, || match cli(line) {
+        wait(line, TEST_TIMEOUT, || match cli(line) {
             out if out.status.success() => Ok(printed(&out)),
             out => Err(format!("{}\n{}\n{}", printed(&out), first.log(), second.log())),
         })
@@ -72,8 +72,8 @@ fn secrets_of_all_datacenters_are_replaced_from_one_place() {
         run(line);
     }
     let dns = format!("{}:8600", ip(11)).parse().unwrap();
-    wait("DNS to answer those without a token", SOON, || {
-        let reply = query_at(dns, "consul.service.consul.", RecordType::A, SOON)?;
+    wait("DNS to answer those without a token", TEST_TIMEOUT, || {
+        let reply = query_at(dns, "consul.service.consul.", RecordType::A, TEST_TIMEOUT)?;
         if reply.answers.len() == 1 { Ok(()) } else { Err(format!("{reply:?}")) }
     });
 
@@ -89,9 +89,11 @@ fn secrets_of_all_datacenters_are_replaced_from_one_place() {
     // A server's tokens have only the rights that it needs.
     for token in &before[1][1][..2] {
         let more = format!("CONSUL_HTTP_TOKEN={token} causeway acl token create -policy-name global-management");
-        wait("it to be refused", SOON, || match printed(&cli(&format!("unset CONSUL_HTTP_TOKEN_FILE; {more}"))) {
-            text if text.contains("Permission denied") => Ok(()),
-            text => Err(text),
+        wait("it to be refused", TEST_TIMEOUT, || {
+            match printed(&cli(&format!("unset CONSUL_HTTP_TOKEN_FILE; {more}"))) {
+                text if text.contains("Permission denied") => Ok(()),
+                text => Err(text),
+            }
         });
     }
 
@@ -106,7 +108,7 @@ fn secrets_of_all_datacenters_are_replaced_from_one_place() {
     gone(&old(1));
     for token in old(1) {
         let script = format!("unset CONSUL_HTTP_TOKEN_FILE; CONSUL_HTTP_TOKEN={token} causeway kv get hello");
-        wait("an old token to be refused", SOON, || match printed(&cli(&script)) {
+        wait("an old token to be refused", TEST_TIMEOUT, || match printed(&cli(&script)) {
             text if text.contains("403") => Ok(()),
             text => Err(text),
         });
@@ -129,7 +131,7 @@ fn secrets_of_all_datacenters_are_replaced_from_one_place() {
     // The files are complete for the next start.
     drop(second);
     let second = Running::start(&bin, &two, "causeway agent -config-dir dc2");
-    wait("the second datacenter", SOON, || match cli("causeway kv get -datacenter dc2 hello") {
+    wait("the second datacenter", TEST_TIMEOUT, || match cli("causeway kv get -datacenter dc2 hello") {
         out if out.status.success() => Ok(()),
         out => Err(format!("{}\n{}", printed(&out), second.log())),
     });
@@ -164,7 +166,7 @@ impl Datacenter {
 
     /// As [`Datacenter::cli`], repeated until it succeeds.
     pub(super) fn run(&self, line: &str) -> String {
-        wait(line, SOON, || self.cli(line).map_err(|reason| format!("{reason}\n{}", self.server.log())))
+        wait(line, TEST_TIMEOUT, || self.cli(line).map_err(|reason| format!("{reason}\n{}", self.server.log())))
     }
 
     /// Prepares the configuration of another machine in a directory with its node name: that of agents, with this token and more keys.
@@ -221,15 +223,17 @@ fn nobody_loses_what_it_needs_by_a_rotation() {
         datacenter.run(&format!("causeway catalog nodes | grep {name}"));
     }
 
-    let output = wait("the agent to be named", SOON, || match datacenter.cli("causeway federation rotate tokens") {
-        // A busy member may be named as well, since it did not answer in time.
-        Err(reason)
-            if reason.contains("web-1: it uses a token of the servers, which ends") && !reason.contains("gate-1:") =>
-        {
-            Ok(reason)
-        }
-        other => Err(format!("{other:?}\n{}", gate.log())),
-    });
+    let output =
+        wait("the agent to be named", TEST_TIMEOUT, || match datacenter.cli("causeway federation rotate tokens") {
+            // A busy member may be named as well, since it did not answer in time.
+            Err(reason)
+                if reason.contains("web-1: it uses a token of the servers, which ends")
+                    && !reason.contains("gate-1:") =>
+            {
+                Ok(reason)
+            }
+            other => Err(format!("{other:?}\n{}", gate.log())),
+        });
     assert!(output.contains("Its old tokens stay valid"), "{output}");
 
     let still =
@@ -247,7 +251,7 @@ fn nobody_loses_what_it_needs_by_a_rotation() {
     let new = |path: &Path| json(path)["acl"]["tokens"]["agent"].clone();
     assert_eq!(new(&place.join("agent.json")), new(&datacenter.dir.0.join("dc1/server.json")));
     assert_ne!(new(&place.join("agent.json")), token);
-    wait("the old token to be refused", SOON, || match datacenter.cli(&still) {
+    wait("the old token to be refused", TEST_TIMEOUT, || match datacenter.cli(&still) {
         Err(reason) if reason.contains("403") => Ok(()),
         other => Err(format!("{other:?}")),
     });
@@ -258,7 +262,7 @@ fn nobody_loses_what_it_needs_by_a_rotation() {
     assert_eq!(key(place.join("ca-key.pem")), key(datacenter.dir.0.join("dc1/consul-agent-ca-key.pem")));
     drop(gate);
     let gate = datacenter.launch("gate-1", &gateway);
-    wait("the gateway to start again", SOON, || match std::net::TcpStream::connect((gateway.as_str(), 8500)) {
+    wait("the gateway to start again", TEST_TIMEOUT, || match std::net::TcpStream::connect((gateway.as_str(), 8500)) {
         Ok(_) => Ok(()),
         Err(error) => Err(format!("{error}\n{}", gate.log())),
     });
@@ -270,7 +274,7 @@ fn an_authority_whose_key_is_kept_elsewhere_is_replaced_as_the_command_says() {
     let datacenter =
         Datacenter::start("rotate-offline", &format!("causeway federation create -offline-ca dc1={}:8443", ip(31)));
     let rotate = "causeway federation rotate authority -key consul-agent-ca-key.pem";
-    let output = wait("what is to be done", SOON, || match datacenter.cli(rotate) {
+    let output = wait("what is to be done", TEST_TIMEOUT, || match datacenter.cli(rotate) {
         Err(reason) if reason.contains("No gateway has the authority's key") => Ok(reason),
         other => Err(format!("{other:?}\n{}", datacenter.server.log())),
     });
@@ -325,7 +329,7 @@ fn a_gateway_that_holds_up_the_rotation_says_so_at_once() {
     let mut rotation = Running::start(&datacenter.bin, &log, &format!("sh -c 'cd .. && . dc1/env && exec {rotate}'"));
     let there = |line: &str| printed(&shell(&datacenter.bin, &two, &format!(". dc2/env && {line}")).output().unwrap());
     for line in ["causeway federation status", "causeway federation doctor dc1"] {
-        wait("its operators to be told", SOON, || match there(line) {
+        wait("its operators to be told", TEST_TIMEOUT, || match there(line) {
             text if text.contains("signs with the key of the old certificate authority") => Ok(()),
             text => Err(format!("{text}\n{}", second.log())),
         });
@@ -334,19 +338,19 @@ fn a_gateway_that_holds_up_the_rotation_says_so_at_once() {
 
     // As the messages say.
     fs::copy(&new, &copy).unwrap();
-    wait("the new key to be taken up", SOON, || match there("causeway reload") {
+    wait("the new key to be taken up", TEST_TIMEOUT, || match there("causeway reload") {
         text if text.contains("Configuration reload triggered") => Ok(()),
         text => Err(text),
     });
 
-    let ended = wait("the rotation to end", 3 * SOON, || {
+    let ended = wait("the rotation to end", 3 * TEST_TIMEOUT, || {
         rotation.ended().ok_or_else(|| format!("{}\n{}", rotation.log(), second.log()))
     });
     if !ended.success() {
         // The command timed out: repeat it.
         datacenter.run(rotate);
     }
-    wait("nothing to be left to do", SOON, || match there("causeway federation status") {
+    wait("nothing to be left to do", TEST_TIMEOUT, || match there("causeway federation status") {
         text if text.contains("signs with the key") => Err(text),
         _ => Ok(()),
     });

@@ -9,7 +9,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 
-use causeway_testkit::harness::{Dir, SOON, causeway, printed, wait, wait_for_log};
+use causeway_testkit::harness::{Dir, TEST_TIMEOUT, causeway, printed, wait, wait_for_log};
 use serde_json::{Value, json};
 
 /// Port of the gateways; 443 needs root.
@@ -107,22 +107,23 @@ fn five_lines_of_the_readme_let_nobody_in_who_does_not_belong() {
     let _secondary = Running::start(&bin, &two, second);
     // Before its first link dc2 knows no token, and is told how to find out why there is none.
     let doctor = "causeway federation doctor -config-dir";
-    let refused = wait("a refusal", SOON, || match printed(&run(&two, ". dc2/env && causeway federation doctor")) {
-        text if text.contains("403") => Ok(text),
-        text => Err(text),
-    });
+    let refused =
+        wait("a refusal", TEST_TIMEOUT, || match printed(&run(&two, ". dc2/env && causeway federation doctor")) {
+            text if text.contains("403") => Ok(text),
+            text => Err(text),
+        });
     assert!(refused.contains(doctor), "{refused}");
 
     let alone = run(&two, &format!("{doctor} dc2"));
     let text = printed(&alone);
     assert!(alone.status.code() == Some(2) && text.contains(&at(1)) && text.contains("no gateway listens"), "{text}");
     let primary = Running::start(&bin, &one, first);
-    wait("the way to dc1 to pass", SOON, || match run(&two, &format!("{doctor} dc2")) {
+    wait("the way to dc1 to pass", TEST_TIMEOUT, || match run(&two, &format!("{doctor} dc2")) {
         out if out.status.success() => Ok(()),
         out => Err(printed(&out)),
     });
 
-    let done = wait("the last line", SOON, || match run(&one, &format!("{env} && {last}")) {
+    let done = wait("the last line", TEST_TIMEOUT, || match run(&one, &format!("{env} && {last}")) {
         out if out.status.success() => Ok(printed(&out)),
         out => Err(format!("{}\n{}", printed(&out), primary.log())),
     });
@@ -136,7 +137,7 @@ fn five_lines_of_the_readme_let_nobody_in_who_does_not_belong() {
         ["dc1", "dc2"].map(|dc| printed(&here(&one, "dc1", &format!("{more} causeway kv get -datacenter {dc} hello"))))
     };
     assert_eq!(request("")[1], "world\n");
-    wait("dc2 to know its own token", SOON, || match printed(&here(&two, "dc2", "causeway kv get hello")) {
+    wait("dc2 to know its own token", TEST_TIMEOUT, || match printed(&here(&two, "dc2", "causeway kv get hello")) {
         text if text == "world\n" => Ok(()),
         text => Err(text),
     });
@@ -186,17 +187,17 @@ fn five_lines_of_the_readme_let_nobody_in_who_does_not_belong() {
     // Meanwhile a legitimate agent joins, with its directory and a token.
     let agents = self::agent(&bin, &one, &dir.0, &ip(5), &|line| printed(&here(&one, "dc1", line)));
     for list in ["causeway catalog nodes", "causeway members"] {
-        wait("the agent that belongs", SOON, || match printed(&here(&one, "dc1", list)) {
+        wait("the agent that belongs", TEST_TIMEOUT, || match printed(&here(&one, "dc1", list)) {
             text if text.contains(&ip(5)) => Ok(()),
             text => Err(format!("{text}\n{}", agents.log())),
         });
     }
-    wait("its service", SOON, || match printed(&here(&one, "dc1", "causeway catalog nodes -service web")) {
+    wait("its service", TEST_TIMEOUT, || match printed(&here(&one, "dc1", "causeway catalog nodes -service web")) {
         text if text.contains(&ip(5)) => Ok(()),
         text => Err(format!("{text}\n{}", agents.log())),
     });
     wait_for_log("No installed keys could decrypt the message", || other_key.log());
-    wait("the word that its authority is not known", SOON, || {
+    wait("the word that its authority is not known", TEST_TIMEOUT, || {
         match printed(&here(&strange, "dc3", "causeway federation doctor")) {
             text if text.contains("FAIL") && text.contains("UnknownIssuer") => Ok(()),
             text => Err(text),

@@ -2,7 +2,7 @@
 
 use std::process::{Command, Output};
 
-use causeway_testkit::harness::{Federation, Node, SOON, causeway, http, wait};
+use causeway_testkit::harness::{Federation, Node, TEST_TIMEOUT, causeway, http, wait};
 use serde_json::json;
 
 fn run(node: &Node, arguments: &[&str]) -> Output {
@@ -23,9 +23,9 @@ fn everywhere(federation: &Federation, dc: &str, key: &str, value: Option<&str>)
     for node in federation
         .nodes
         .iter()
-        .filter(|n| n.dc == dc && n.part == causeway_testkit::harness::Part::Server && n.child.is_some())
+        .filter(|n| n.dc == dc && n.role == causeway_testkit::harness::NodeKind::Server && n.child.is_some())
     {
-        wait(&format!("{key} to be {value:?} at {}", node.name), SOON, || {
+        wait(&format!("{key} to be {value:?} at {}", node.name), TEST_TIMEOUT, || {
             let found = node.get(&format!("/v1/kv/{key}?raw&stale"));
             match (found.code, value) {
                 (404, None) => Ok(()),
@@ -41,7 +41,7 @@ fn what_was_saved_comes_back() {
     let mut federation = Federation::prepare_each("snapshot", &[3, 1]);
     // Consul's default multiplier: a pause of a busy machine must not trigger an election.
     federation.configure(|_| json!({"performance": {"raft_multiplier": 5}}));
-    federation.wait_for_servers();
+    federation.extend_rpc_timeouts();
     federation.nodes.iter_mut().for_each(Node::start_quietly);
     federation.settle();
     let dir = causeway_testkit::harness::Dir::new("snapshot-files");
@@ -111,10 +111,10 @@ fn what_was_saved_comes_back() {
     let victim = federation
         .nodes
         .iter()
-        .position(|n| n.dc == "dc1" && n.part == causeway_testkit::harness::Part::Server)
+        .position(|n| n.dc == "dc1" && n.role == causeway_testkit::harness::NodeKind::Server)
         .unwrap();
     federation.nodes[victim].kill();
-    wait("a leader without it", SOON, || federation.agent("dc1").put("/v1/kv/kept", "later").ok().map(|_| ()));
+    wait("a leader without it", TEST_TIMEOUT, || federation.agent("dc1").put("/v1/kv/kept", "later").ok().map(|_| ()));
 
     let restored = outcome(&run(federation.agent("dc1"), &["snapshot", "restore", &file("a.snap")]));
     assert_eq!(restored, (true, "Restored snapshot\n".to_owned()));
@@ -126,7 +126,9 @@ fn what_was_saved_comes_back() {
     let agent = federation.agent("dc1");
     let exports = serde_json::json!({"to": "dc1", "services": ["*"], "kv": ["*"]});
     let snapshots = serde_json::json!({"to": "dc1", "methods": ["snapshot"], "operations": ["write"]});
-    for node in federation.nodes.iter().filter(|n| n.dc == "dc2" && n.part == causeway_testkit::harness::Part::Server) {
+    for node in
+        federation.nodes.iter().filter(|n| n.dc == "dc2" && n.role == causeway_testkit::harness::NodeKind::Server)
+    {
         let mut config: serde_json::Value = node.config();
         config["exports"] = serde_json::json!([exports, snapshots]);
         node.write_config(&config);

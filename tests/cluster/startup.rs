@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::{Command, Output, Stdio};
 use std::time::Instant;
 
-use causeway_testkit::harness::{Dir, Federation, Part, SOON, causeway, free_port, printed, wait};
+use causeway_testkit::harness::{Dir, Federation, NodeKind, TEST_TIMEOUT, causeway, free_port, printed, wait};
 use serde_json::{Value, json};
 
 fn agent(config: &Path) -> Output {
@@ -21,8 +21,8 @@ fn agent(config: &Path) -> Output {
         .spawn()
         .unwrap();
     // Kill an agent that does start, so that the test fails instead of hanging.
-    while child.try_wait().unwrap().is_none() && began.elapsed() < SOON {
-        causeway_testkit::harness::pause();
+    while child.try_wait().unwrap().is_none() && began.elapsed() < TEST_TIMEOUT {
+        causeway_testkit::harness::poll_delay();
     }
     let _ = child.kill();
     child.wait_with_output().unwrap()
@@ -102,7 +102,7 @@ fn systemd_is_told_when_the_agent_is_ready_and_when_it_stops() {
     let config = dir.0.join("x.json");
     fs::write(&config, base(&dir.0).to_string()).unwrap();
     let socket = UnixDatagram::bind(dir.0.join("notify")).unwrap();
-    socket.set_read_timeout(Some(SOON)).unwrap();
+    socket.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
     let mut buffer = [0; 64];
     let mut notification = || {
         let length = socket.recv(&mut buffer).unwrap();
@@ -135,7 +135,7 @@ fn base_port(config: &Path, name: &str) -> u16 {
 #[test]
 fn a_data_directory_of_another_node_or_a_damaged_one_is_refused_untouched() {
     let mut federation = Federation::start("datadir", 1, 1);
-    let server = federation.nodes.iter().position(|n| n.part == Part::Server).unwrap();
+    let server = federation.nodes.iter().position(|n| n.role == NodeKind::Server).unwrap();
     let dir = federation.nodes[server].dir.clone();
     let config_path = federation.nodes[server].config_path();
     for i in 0..50 {
@@ -168,7 +168,7 @@ fn a_data_directory_of_another_node_or_a_damaged_one_is_refused_untouched() {
     refused(&dir, &config, &["node-id"]);
     fs::write(dir.join("data/node-id"), id).unwrap();
     federation.nodes[server].start();
-    wait("the server with its data", SOON, || {
+    wait("the server with its data", TEST_TIMEOUT, || {
         let answer = federation.agent("dc1").get("/v1/kv/kept?raw").ok()?;
         if answer.text() == "yes" { Ok(()) } else { Err(answer.text()) }
     });
@@ -177,7 +177,7 @@ fn a_data_directory_of_another_node_or_a_damaged_one_is_refused_untouched() {
 #[test]
 fn two_processes_never_share_a_data_directory() {
     let federation = Federation::start("shared", 1, 1);
-    let server = federation.nodes.iter().find(|n| n.part == Part::Server).unwrap();
+    let server = federation.nodes.iter().find(|n| n.role == NodeKind::Server).unwrap();
     let mut config = server.config();
     config["ports"] = json!({"dns": free_port(), "http": free_port(), "serf_lan": free_port(), "server": free_port()});
     let path = server.dir.join("second.json");
@@ -240,7 +240,7 @@ fn configurations_from_the_field_work() {
     let out = Command::new(causeway()).arg("validate").arg(&config).output().unwrap();
     assert!(out.status.success(), "{}", String::from_utf8_lossy(&out.stderr));
 
-    let mut node = causeway_testkit::harness::Node::new("field", "foo", Part::Agent, &dir.0);
+    let mut node = causeway_testkit::harness::Node::new("field", "foo", NodeKind::Agent, &dir.0);
     let http = node.http.to_string();
     let dns = node.dns.to_string();
     let serf = node.serf.to_string();
@@ -270,7 +270,7 @@ fn configurations_from_the_field_work() {
         .spawn()
         .unwrap();
     node.child = Some(child);
-    wait("the services with their checks' first results", SOON, || {
+    wait("the services with their checks' first results", TEST_TIMEOUT, || {
         let checks = node.get("/v1/agent/checks").json()?;
         let status = |id: &str| checks[id]["Status"].as_str().unwrap_or("absent").to_owned();
         let found = [status("service:elasticsearch"), status("mysql"), status("service:marathon")];
@@ -285,7 +285,7 @@ fn scripts_run_only_where_the_configuration_says_so() {
     let dir = Dir::new("scripts");
     let ran = dir.0.join("ran");
     let touch = json!(["touch", ran]);
-    let mut node = causeway_testkit::harness::Node::new("one", "dc1", Part::Agent, &dir.0);
+    let mut node = causeway_testkit::harness::Node::new("one", "dc1", NodeKind::Agent, &dir.0);
     let of = |node: &causeway_testkit::harness::Node, more: Value| {
         let mut config = json!({
             "node_name": "one", "data_dir": node.dir.join("data"), "bind_addr": "127.0.0.1", "client_addr": "127.0.0.1",
@@ -308,10 +308,10 @@ fn scripts_run_only_where_the_configuration_says_so() {
     local["enable_local_script_checks"] = json!(true);
     node.write_config(&of(&node, local));
     node.start_quietly();
-    wait("the check's first run", SOON, || if ran.exists() { Ok(()) } else { Err("not yet".into()) });
+    wait("the check's first run", TEST_TIMEOUT, || if ran.exists() { Ok(()) } else { Err("not yet".into()) });
 
     // Checks start before the API accepts requests.
-    wait("the API", SOON, || node.get("/v1/agent/self").ok().map(|_| ()));
+    wait("the API", TEST_TIMEOUT, || node.get("/v1/agent/self").ok().map(|_| ()));
     let body = json!({"Name": "api", "Args": touch, "Interval": "100ms"}).to_string();
     let service = json!({"Name": "web", "Check": {"Args": touch, "Interval": "100ms"}}).to_string();
     let text =
@@ -325,7 +325,7 @@ fn scripts_run_only_where_the_configuration_says_so() {
     node.terminate();
     node.write_config(&of(&node, json!({"enable_script_checks": true})));
     node.start_quietly();
-    wait("the API", SOON, || node.put("/v1/agent/check/register", &body).ok().map(|_| ()));
+    wait("the API", TEST_TIMEOUT, || node.put("/v1/agent/check/register", &body).ok().map(|_| ()));
     assert!(node.log().contains("lets any client of the HTTP API run commands"), "{}", node.log());
 }
 
@@ -435,7 +435,7 @@ services { name = "db" port = 0x1538 connect { native = false } weights { passin
         .unwrap();
     let get = |path: &str| causeway_testkit::harness::http::request(http, "GET", path, b"");
     let outcome = std::panic::catch_unwind(|| {
-        wait("the services are in the catalog", SOON, || {
+        wait("the services are in the catalog", TEST_TIMEOUT, || {
             let services = get("/v1/catalog/services").ok()?.json()?;
             if services["web"].is_array() && services["db"].is_array() { Ok(()) } else { Err(services.to_string()) }
         });
@@ -444,14 +444,14 @@ services { name = "db" port = 0x1538 connect { native = false } weights { passin
         assert_eq!((&own["Meta"]["rack"], &own["Meta"]["room"]), (&json!("r1"), &json!("b")));
         let web = get("/v1/health/service/web?cached");
         assert_eq!((web.header("x-cache"), web.header("x-own")), (None, Some("yes")));
-        wait("the check in the catalog", SOON, || {
+        wait("the check in the catalog", TEST_TIMEOUT, || {
             let web = get("/v1/health/service/web").json()?;
             let mut checks = web[0]["Checks"].as_array().into_iter().flatten();
             if checks.any(|c| c["Notes"] == "two\nlines\n") { Ok(()) } else { Err(web.to_string()) }
         });
         assert_eq!(get("/v1/catalog/service/db").json().unwrap()[0]["ServicePort"], 5432);
         // The default configuration refuses so short a TTL. Sessions also need a node that is known to be healthy.
-        wait("a session of 2 s", SOON, || {
+        wait("a session of 2 s", TEST_TIMEOUT, || {
             causeway_testkit::harness::http::request(http, "PUT", "/v1/session/create", br#"{"TTL":"2s"}"#).ok()
         });
         let mode = std::os::unix::fs::PermissionsExt::mode(&fs::metadata(&socket).unwrap().permissions());
@@ -460,7 +460,7 @@ services { name = "db" port = 0x1538 connect { native = false } weights { passin
         fs::write(etc.join("consul.hcl"), main.replace("\"r1\"", "\"r2\"")).unwrap();
         causeway_testkit::harness::http::request(http, "PUT", "/v1/agent/reload", b"").ok().unwrap();
         assert_eq!(get("/v1/agent/self").json().unwrap()["Meta"]["rack"], "r2");
-        wait("the catalog has the new metadata", SOON, || {
+        wait("the catalog has the new metadata", TEST_TIMEOUT, || {
             let node = get("/v1/catalog/node/old").ok()?.json()?;
             if node["Node"]["Meta"]["rack"] == "r2" { Ok(()) } else { Err(node.to_string()) }
         });

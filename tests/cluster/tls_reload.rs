@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 
-use causeway_testkit::harness::{Dir, Federation, Node, Part, SOON, causeway, free_port, signal, wait};
+use causeway_testkit::harness::{Dir, Federation, Node, NodeKind, TEST_TIMEOUT, causeway, free_port, signal, wait};
 use hickory_proto::rr::RecordType;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -78,7 +78,7 @@ impl<'a> TlsClient<'a> {
         let name = "localhost".try_into().unwrap();
         let connection = ClientConnection::new(Arc::new(config), name).map_err(|e| e.to_string())?;
         let stream = TcpStream::connect(SocketAddr::from(([127, 0, 0, 1], port))).map_err(|e| e.to_string())?;
-        stream.set_read_timeout(Some(SOON)).unwrap();
+        stream.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
         Ok(TlsConnection(StreamOwned::new(connection, stream)))
     }
 }
@@ -179,7 +179,7 @@ fn a_reload_takes_up_tls_and_drops_no_connection() {
     anyone().call(https).unwrap();
     change(server, &json!({"tls_min_version": "tls12", "tls_cipher_suites": "TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305"}));
     signal(server.child.as_ref().unwrap(), "HUP");
-    wait("the suites of TLS 1.2", SOON, || chacha().call(https).map(drop));
+    wait("the suites of TLS 1.2", TEST_TIMEOUT, || chacha().call(https).map(drop));
 
     refused(aes().call(https), "a suite that is not in tls_cipher_suites");
     change(server, &json!({"tls_cipher_suites": ""}));
@@ -277,7 +277,7 @@ fn a_reload_takes_up_tls_and_drops_no_connection() {
     without["ports"]["https"] = json!(-1);
     server.write_config(&without);
     server.put("/v1/agent/reload", "").ok().unwrap();
-    wait("the keys that wait for a start", SOON, || match server.log() {
+    wait("the keys that wait for a start", TEST_TIMEOUT, || match server.log() {
         log if log.contains("restart to apply changes of these keys") && log.contains("ca_file") => Ok(()),
         log => Err(log.lines().last().unwrap_or_default().to_owned()),
     });
@@ -300,7 +300,7 @@ fn checks_trust_the_authority_that_the_environment_names() {
     let ca = dir.0.join("consul-agent-ca.pem");
     let https = free_port();
     let start = |name: &str, more: &Value, env: &[(String, String)]| {
-        let mut node = Node::new(name, "dc1", Part::Agent, &dir.0);
+        let mut node = Node::new(name, "dc1", NodeKind::Agent, &dir.0);
         let mut ports = json!({"http": node.http, "dns": node.dns, "serf_lan": node.serf});
         if more.get("cert_file").is_some() {
             ports["https"] = https.into();
@@ -317,7 +317,7 @@ fn checks_trust_the_authority_that_the_environment_names() {
     let check = json!({"check": {"name": "c", "http": format!("https://localhost:{https}/v1/agent/members"), "interval": "1s"}});
     let named = [("SSL_CERT_FILE".to_owned(), ca.display().to_string())];
     for (node, expected) in [(start("told", &check, &named), "200 OK"), (start("untold", &check, &[]), "certificate")] {
-        wait(&format!("{expected:?} at {}", node.name), SOON, || {
+        wait(&format!("{expected:?} at {}", node.name), TEST_TIMEOUT, || {
             let output = node.get("/v1/agent/checks").json()?["c"]["Output"].to_string();
             if output.contains(expected) { Ok(()) } else { Err(output) }
         });

@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream};
 use std::process::Command;
 use std::sync::mpsc;
 
-use causeway_testkit::harness::{Federation, Node, Part, SOON, causeway, wait};
+use causeway_testkit::harness::{Federation, Node, NodeKind, TEST_TIMEOUT, causeway, wait};
 use hickory_proto::rr::{RData, RecordType};
 use serde_json::{Value, json};
 
@@ -30,7 +30,7 @@ fn service() -> (u16, mpsc::Receiver<Result<(), ErrorKind>>) {
 }
 
 fn export(federation: &Federation, exports: &Value) {
-    for node in federation.nodes.iter().filter(|n| n.dc == "dc2" && n.part == Part::Server) {
+    for node in federation.nodes.iter().filter(|n| n.dc == "dc2" && n.role == NodeKind::Server) {
         node.edit_config(|config| config["exports"] = exports.clone());
         node.put("/v1/agent/reload", "").ok().unwrap();
     }
@@ -45,7 +45,7 @@ fn address(node: &Node, name: &str) -> Result<Ipv4Addr, String> {
 
 /// Waits until the name resolves to a virtual address, or to the real one.
 fn resolved(node: &Node, name: &str, is_virtual: bool) -> Ipv4Addr {
-    wait(&format!("{name}, virtual: {is_virtual}"), SOON, || match address(node, name)? {
+    wait(&format!("{name}, virtual: {is_virtual}"), TEST_TIMEOUT, || match address(node, name)? {
         found if (found != Ipv4Addr::LOCALHOST) == is_virtual => Ok(found),
         found => Err(found.to_string()),
     })
@@ -53,8 +53,8 @@ fn resolved(node: &Node, name: &str, is_virtual: bool) -> Ipv4Addr {
 
 /// Connects, with retries: the agent refuses connections while the other datacenter takes seconds to answer.
 fn connect(at: Ipv4Addr, port: u16) -> TcpStream {
-    let stream = wait("a connection", SOON, || TcpStream::connect((at, port)).map_err(|e| e.to_string()));
-    stream.set_read_timeout(Some(SOON)).unwrap();
+    let stream = wait("a connection", TEST_TIMEOUT, || TcpStream::connect((at, port)).map_err(|e| e.to_string()));
+    stream.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
     stream
 }
 
@@ -88,7 +88,7 @@ fn programs_connect_to_services_that_another_datacenter_exports() {
     assert!(address(near, "web.virtual.dc2.consul.").is_err(), "not exported");
 
     for (path, key) in [("health", "/0/Service/TaggedAddresses"), ("catalog", "/0/ServiceTaggedAddresses")] {
-        wait("the virtual address by HTTP", SOON, || {
+        wait("the virtual address by HTTP", TEST_TIMEOUT, || {
             let found = near.get(&format!("/v1/{path}/service/db?dc=dc2")).json()?;
             let tagged = found.pointer(key).unwrap_or(&Value::Null);
             let expected = json!({"Address": at.to_string(), "Port": port});
@@ -102,7 +102,7 @@ fn programs_connect_to_services_that_another_datacenter_exports() {
     stream.shutdown(Shutdown::Write).unwrap();
     let mut rest = Vec::new();
     stream.read_to_end(&mut rest).unwrap();
-    assert_eq!((rest.as_slice(), ends.recv_timeout(SOON)), (&b"bye"[..], Ok(Ok(()))));
+    assert_eq!((rest.as_slice(), ends.recv_timeout(TEST_TIMEOUT)), (&b"bye"[..], Ok(Ok(()))));
 
     // More than all buffers on the path hold, in both directions at once.
     let bulk: Vec<u8> = (0..12_000_000_u32).map(|n| (n.wrapping_mul(2_654_435_761) >> 24) as u8).collect();
@@ -116,11 +116,11 @@ fn programs_connect_to_services_that_another_datacenter_exports() {
     stream.shutdown(Shutdown::Write).unwrap();
     let received = received.join().unwrap().unwrap();
     assert!(received.strip_suffix(b"bye").is_some_and(|sent_back| sent_back == bulk), "{} bytes", received.len());
-    assert_eq!(ends.recv_timeout(SOON), Ok(Ok(())));
+    assert_eq!(ends.recv_timeout(TEST_TIMEOUT), Ok(Ok(())));
 
     // `reach list` shows name, address and traffic.
     let api = format!("-http-addr=127.0.0.1:{}", near.http);
-    wait("`reach list` to show all of it", SOON, || {
+    wait("`reach list` to show all of it", TEST_TIMEOUT, || {
         let listed = Command::new(causeway()).args(["reach", "list", &api]).output().unwrap();
         let listed = String::from_utf8_lossy(&listed.stdout).into_owned();
         let row = listed.lines().find(|line| line.starts_with("db.service.dc2 ")).unwrap_or_default();
@@ -136,15 +136,15 @@ fn programs_connect_to_services_that_another_datacenter_exports() {
     echo(&mut stream, b"begin").unwrap();
     // Closing a socket with unread bytes sends a reset.
     stream.write_all(b"rollback").unwrap();
-    wait("the answer to lie there", SOON, || match stream.peek(&mut [0; 8]) {
+    wait("the answer to lie there", TEST_TIMEOUT, || match stream.peek(&mut [0; 8]) {
         Ok(1..) => Ok(()),
         other => Err(format!("{other:?}")),
     });
     drop(stream);
-    assert_eq!(ends.recv_timeout(SOON), Ok(Err(ErrorKind::ConnectionReset)));
+    assert_eq!(ends.recv_timeout(TEST_TIMEOUT), Ok(Err(ErrorKind::ConnectionReset)));
 
     // A connection survives the restart of both datacenters' gateways.
-    let mut stream = wait("a flow that ends at the agent beside the service", SOON, || {
+    let mut stream = wait("a flow that ends at the agent beside the service", TEST_TIMEOUT, || {
         let mut stream = connect(at, port);
         echo(&mut stream, b"before").unwrap();
         let figures = federation.agent("dc2").get("/v1/agent/metrics?format=prometheus").text();
@@ -172,15 +172,15 @@ fn programs_connect_to_services_that_another_datacenter_exports() {
     let near = federation.node_mut("dc1-agent");
     near.terminate();
     near.start();
-    wait("the address to be served again", SOON, || {
+    wait("the address to be served again", TEST_TIMEOUT, || {
         let mut stream = TcpStream::connect((node, further)).map_err(|e| e.to_string())?;
-        stream.set_read_timeout(Some(SOON)).unwrap();
+        stream.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
         echo(&mut stream, b"join again").map_err(|e| e.to_string())
     });
 
-    let mut stream = wait("the service's address", SOON, || {
+    let mut stream = wait("the service's address", TEST_TIMEOUT, || {
         let mut stream = TcpStream::connect((at, port)).map_err(|e| e.to_string())?;
-        stream.set_read_timeout(Some(SOON)).unwrap();
+        stream.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
         echo(&mut stream, b"select 1").map_err(|e| e.to_string()).map(|()| stream)
     });
 
@@ -189,7 +189,7 @@ fn programs_connect_to_services_that_another_datacenter_exports() {
     let mut byte = [0];
     assert_eq!(stream.read(&mut byte).map_err(|e| e.kind()), Err(ErrorKind::ConnectionReset));
     let near = federation.agent("dc1");
-    wait("the listener to close", SOON, || match TcpStream::connect((at, port)) {
+    wait("the listener to close", TEST_TIMEOUT, || match TcpStream::connect((at, port)) {
         Err(error) if error.kind() == ErrorKind::ConnectionRefused => Ok(()),
         other => Err(format!("{other:?}")),
     });
@@ -200,7 +200,7 @@ fn programs_connect_to_services_that_another_datacenter_exports() {
     let web = resolved(near, "web.service.dc2.consul.", true);
     echo(&mut connect(web, port), b"GET /").unwrap();
     federation.agent("dc2").put("/v1/agent/service/deregister/web", "").ok().unwrap();
-    wait("connections to be refused", SOON, || match TcpStream::connect((web, port)) {
+    wait("connections to be refused", TEST_TIMEOUT, || match TcpStream::connect((web, port)) {
         Err(error) if error.kind() == ErrorKind::ConnectionRefused => Ok(()),
         other => Err(format!("{other:?}")),
     });
@@ -210,14 +210,14 @@ fn programs_connect_to_services_that_another_datacenter_exports() {
 #[test]
 fn agents_with_certificates_of_the_servers_reach_other_datacenters() {
     let mut federation = Federation::prepare("reach-issued", 2, 1);
-    federation.configure(|node| match node.part {
-        Part::Agent => json!({"cert_file": "", "key_file": "", "auto_encrypt": {"tls": true}}),
-        Part::Server if node.dc == "dc1" => json!({"auto_encrypt": {"allow_tls": true}}),
-        Part::Server => json!({
+    federation.configure(|node| match node.role {
+        NodeKind::Agent => json!({"cert_file": "", "key_file": "", "auto_encrypt": {"tls": true}}),
+        NodeKind::Server if node.dc == "dc1" => json!({"auto_encrypt": {"allow_tls": true}}),
+        NodeKind::Server => json!({
             "auto_encrypt": {"allow_tls": true},
             "exports": [{"to": "dc1", "services": ["db"], "operations": ["connect"]}],
         }),
-        Part::Gateway => json!({}),
+        NodeKind::Gateway => json!({}),
     });
     federation.nodes.iter_mut().for_each(Node::start);
     federation.settle();
@@ -225,9 +225,9 @@ fn agents_with_certificates_of_the_servers_reach_other_datacenters() {
     let body = json!({"Name": "db", "Address": "127.0.0.1", "Port": port});
     federation.agent("dc2").put("/v1/agent/service/register", &body.to_string()).ok().unwrap();
     let at = resolved(federation.agent("dc1"), "db.service.dc2.consul.", true);
-    wait("an answer of the service", SOON, || {
+    wait("an answer of the service", TEST_TIMEOUT, || {
         let mut stream = TcpStream::connect((at, port)).map_err(|e| e.to_string())?;
-        stream.set_read_timeout(Some(SOON)).unwrap();
+        stream.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
         echo(&mut stream, b"select 1").map_err(|e| e.to_string())
     });
 }

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use causeway_testkit::harness::{self, Federation, Node, Part, SOON, http, wait};
+use causeway_testkit::harness::{self, Federation, Node, NodeKind, TEST_TIMEOUT, http, wait};
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
 use serde_json::{Value, json};
@@ -26,7 +26,7 @@ fn prepare(name: &str, servers: usize) -> Federation {
                 "enabled": true, "default_policy": "allow", "enable_token_persistence": true, "tokens": {"master": ROOT},
             },
         });
-        if node.part == Part::Server {
+        if node.role == NodeKind::Server {
             more["raft_snapshot_threshold"] = 30.into();
             more["raft_snapshot_interval"] = "0s".into();
             more["autopilot"] = json!({"server_stabilization_time": "1s"});
@@ -41,7 +41,7 @@ fn fill(federation: &Federation) {
     let agent = federation.agent("dc1");
     let write = |method: &str, path: &str, body: Value| {
         let body = body.as_str().map_or_else(|| body.to_string(), str::to_owned);
-        wait(path, SOON, || agent.request(method, path, ROOT, &body).ok()?.json().or(Ok(Value::Null)))
+        wait(path, TEST_TIMEOUT, || agent.request(method, path, ROOT, &body).ok()?.json().or(Ok(Value::Null)))
     };
     for n in 0..50 {
         write("PUT", &format!("/v1/kv/app/{n:02}?flags={n}"), json!(format!("value {n}")));
@@ -67,7 +67,7 @@ fn fill(federation: &Federation) {
 
 /// Waits until DNS reports `web` as healthy.
 fn web(at: &Node, dc: &str) {
-    wait(&format!("web in {dc}"), SOON, || {
+    wait(&format!("web in {dc}"), TEST_TIMEOUT, || {
         let reply = at.dig(&format!("web.service.{dc}.consul"), RecordType::SRV)?;
         if reply.answers.len() == 1 { Ok(()) } else { Err(format!("{:?}", reply.answers)) }
     });
@@ -75,7 +75,7 @@ fn web(at: &Node, dc: &str) {
 
 /// Asserts that everything stored by [`fill`] is there.
 fn is_whole(agent: &Node) {
-    let read = |path: &str| wait(path, SOON, || agent.request("GET", path, "", "").json());
+    let read = |path: &str| wait(path, TEST_TIMEOUT, || agent.request("GET", path, "", "").json());
     assert_eq!(read("/v1/kv/app/?keys").as_array().map(Vec::len), Some(49));
     let key = &read("/v1/kv/app/42")[0];
     assert_eq!((key["Flags"].as_u64(), key["Value"].as_str()), (Some(42), Some("dmFsdWUgNDI=")));
@@ -118,7 +118,7 @@ fn data_of_the_first_release_opens_whole() {
     // The agent's and the gateway's own data.
     let service = agent.get("/v1/agent/service/web").json().unwrap();
     assert_eq!((service["Port"].as_u64(), service["Tags"][0].as_str()), (Some(80), Some("v1")));
-    wait("the gateway to tell of the datacenter that is not there", SOON, || {
+    wait("the gateway to tell of the datacenter that is not there", TEST_TIMEOUT, || {
         let known = agent.get("/v1/catalog/datacenters").json()?;
         if known == json!(["dc1", "dc2"]) { Ok(()) } else { Err(known.to_string()) }
     });
@@ -145,7 +145,7 @@ fn data_of_a_release_is_kept() {
     let saved = federation.agent("dc1").request("GET", "/v1/snapshot", ROOT, "");
     assert_eq!(saved.code, 200);
     let directory = federation.node("dc1-gateway").dir.join("data/wan-sites.pb");
-    wait("what the gateway keeps", SOON, || directory.exists().then_some(()).ok_or_else(String::new));
+    wait("what the gateway keeps", TEST_TIMEOUT, || directory.exists().then_some(()).ok_or_else(String::new));
     federation.nodes.iter_mut().for_each(Node::terminate);
     std::fs::write(federation.dir.0.join("dc1-server-1/data/saved.snap"), &saved.body).unwrap();
     tar(&["-c", "-z", "--exclude=LOCK", "--exclude=spare.tmp"], Path::new(&to), &federation.dir.0);
@@ -205,7 +205,7 @@ impl Load {
                     (seen.written, seen.read) = (seen.written + 1, seen.read + 4);
                     seen.failed.extend(failed);
                     drop(seen);
-                    harness::beat(began + Duration::from_millis(50));
+                    harness::pace_until(began + Duration::from_millis(50));
                 }
             })
         });
@@ -215,7 +215,7 @@ impl Load {
 
     fn goes_on(&self) {
         let expected = self.seen.lock().unwrap().written + 30;
-        wait("the load to go on", SOON, || match self.seen.lock().unwrap().written {
+        wait("the load to go on", TEST_TIMEOUT, || match self.seen.lock().unwrap().written {
             n if n >= expected => Ok(()),
             n => Err(format!("{n} of {expected}")),
         });
@@ -240,7 +240,7 @@ impl Load {
 
 /// Waits until the datacenter has this many healthy voters that have caught up.
 fn well(at: &Node, servers: usize) {
-    wait("healthy voters", SOON, || {
+    wait("healthy voters", TEST_TIMEOUT, || {
         let answer = at.get("/v1/operator/autopilot/health");
         let health: Value = serde_json::from_str(&answer.text()).map_err(|e| e.to_string())?;
         let all = health["Servers"].as_array().into_iter().flatten();
@@ -251,7 +251,7 @@ fn well(at: &Node, servers: usize) {
 
 /// Waits until a gateway has a link of its own, so that the other one may stop.
 fn linked(gateway: &Node) {
-    wait("a link", SOON, || {
+    wait("a link", TEST_TIMEOUT, || {
         let links = gateway.get("/v1/internal/federation").json()?;
         let borrows = links["Sites"].as_array().into_iter().flatten().any(harness::is_borrowed);
         if links.to_string().contains("\"up\"") && !borrows { Ok(()) } else { Err(links.to_string()) }
@@ -270,7 +270,7 @@ fn what_is_registered_beside_an_earlier_release_is_whole_after_its_upgrade() {
     federation.nodes.iter_mut().for_each(Node::start);
     federation.settle();
     let has_ports = |federation: &Federation, expected: usize| {
-        wait(&format!("web with {expected} named ports"), SOON, || {
+        wait(&format!("web with {expected} named ports"), TEST_TIMEOUT, || {
             let found = federation.agent("dc1").get("/v1/catalog/service/web").json()?;
             let ports = |web: &Value| web["ServicePorts"].as_array().map_or(0, Vec::len);
             let all: Vec<usize> = found.as_array().into_iter().flatten().map(ports).collect();
@@ -296,13 +296,15 @@ fn what_is_registered_beside_an_earlier_release_is_whole_after_its_upgrade() {
     server.program = None;
     server.start();
     has_ports(&federation, 1);
-    wait("the registration by hand", SOON, || federation.agent("dc1").put("/v1/catalog/register", &by_hand).ok());
+    wait("the registration by hand", TEST_TIMEOUT, || {
+        federation.agent("dc1").put("/v1/catalog/register", &by_hand).ok()
+    });
 
     let server = federation.node_mut("dc1-server-1");
     server.terminate();
     server.program = Some(program);
     server.start();
-    wait("the earlier release to give up", SOON, || {
+    wait("the earlier release to give up", TEST_TIMEOUT, || {
         let log = server.log();
         if log.contains("upgrade this server") { Ok(()) } else { Err(log) }
     });
@@ -370,7 +372,7 @@ fn nodes_are_upgraded_one_by_one_and_back_under_load() {
         let load = Load::start(name, home, abroad);
         for agent in ["dc2-agent", "dc1-agent"] {
             replace(&mut federation, agent);
-            federation.node(agent).serves(ROOT);
+            federation.node(agent).wait_until_serving(ROOT);
             load.goes_on();
         }
         load.end(name, federation.agent("dc1"));

@@ -6,8 +6,8 @@ use std::str::FromStr;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use causeway_testkit::harness::target::resident_kib;
-use causeway_testkit::harness::{Federation, Node, SOON, StopOnDrop, http, wait};
-use causeway_testkit::wan::{Wan, Way};
+use causeway_testkit::harness::{Federation, Node, StopOnDrop, TEST_TIMEOUT, http, wait};
+use causeway_testkit::wan::{Direction, Wan};
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::rdata::opt::{EdnsCode, EdnsOption};
 use hickory_proto::rr::{Name, RecordType};
@@ -31,7 +31,7 @@ fn dig(node: &Node, name: &str) -> Result<DnsResponse, String> {
     edns.set_max_payload(1232);
     message.edns = Some(edns);
     let socket = UdpSocket::bind(("127.0.0.1", 0)).map_err(|e| fail(&e))?;
-    socket.set_read_timeout(Some(SOON)).map_err(|e| fail(&e))?;
+    socket.set_read_timeout(Some(TEST_TIMEOUT)).map_err(|e| fail(&e))?;
     socket.connect(("127.0.0.1", node.dns)).map_err(|e| fail(&e))?;
     socket.send(&message.to_vec().map_err(|e| fail(&e))?).map_err(|e| fail(&e))?;
     let mut buffer = [0u8; 65_535];
@@ -85,7 +85,7 @@ fn remote_answers_cost_one_stream_come_in_one_way_and_go_on_through_a_cut() {
     // All three agents of the datacenter share one stream for each topic.
     let requesters: Vec<&Node> = federation.nodes.iter().filter(|n| n.dc == "dc1").collect();
     for node in &requesters {
-        wait("the remote service by DNS", SOON, || {
+        wait("the remote service by DNS", TEST_TIMEOUT, || {
             match node.dig("web.service.dc2.consul.", RecordType::SRV)?.ports() {
                 ports if ports == [1000] => Ok(()),
                 ports => Err(format!("{ports:?}")),
@@ -94,7 +94,7 @@ fn remote_answers_cost_one_stream_come_in_one_way_and_go_on_through_a_cut() {
     }
 
     let gateway = federation.node("dc1-gateway");
-    wait("views shared at the gateway", SOON, || {
+    wait("views shared at the gateway", TEST_TIMEOUT, || {
         let views = metric(gateway, "causeway_gateway_views ");
         let all = metric(gateway, "causeway_gateway_view_subscribers ");
         // The service and the list of names, which the first query needs; three subscribers each.
@@ -109,20 +109,20 @@ fn remote_answers_cost_one_stream_come_in_one_way_and_go_on_through_a_cut() {
     let parent = format!("00-{trace}-b7ad6b7169203331-01");
     std::thread::scope(|scope| {
         let blocked = scope.spawn(|| http::request_with(here.http, "GET", &path, &[("traceparent", &parent)], b""));
-        wait("the blocking query at dc2", SOON, || {
+        wait("the blocking query at dc2", TEST_TIMEOUT, || {
             if federation.node("dc2-gateway").log().contains(trace) { Ok(()) } else { Err("no such line".into()) }
         });
-        wan.hush(Some(Way::Back));
+        wan.block_direction(Some(Direction::Back));
         register(there, 1);
         let instances = |answer: &http::Answer| answer.json().unwrap().as_array().map(Vec::len);
         assert_eq!(instances(&blocked.join().unwrap()), Some(2));
-        wait("the change in the view", SOON, || match instances(&here.get(&format!("{WEB_PATH}&stale"))) {
+        wait("the change in the view", TEST_TIMEOUT, || match instances(&here.get(&format!("{WEB_PATH}&stale"))) {
             Some(2) => Ok(()),
             other => Err(format!("{other:?}")),
         });
-        wan.hush(None);
+        wan.block_direction(None);
     });
-    wait("a view that hears of its datacenter", SOON, || {
+    wait("a view that hears of its datacenter", TEST_TIMEOUT, || {
         let warm = here.get(&format!("{WEB_PATH}&stale"));
         let shown = (warm.header("x-cache"), warm.header("x-causeway-view-age"));
         if shown == (None, Some("0")) { Ok(()) } else { Err(format!("{shown:?}")) }
@@ -131,7 +131,7 @@ fn remote_answers_cost_one_stream_come_in_one_way_and_go_on_through_a_cut() {
     // The link is cut: current reads are refused, stale ones continue and report their age. DNS keeps its stale warning, also when the
     // silence is recognised as a cut.
     wan.blackout(true);
-    wait("some silence", SOON, || {
+    wait("some silence", TEST_TIMEOUT, || {
         let age: u64 =
             here.get(&format!("{WEB_PATH}&stale")).header("x-causeway-view-age").unwrap_or("0").parse().unwrap();
         if age >= 3000 { Ok(()) } else { Err(format!("{age} ms")) }
@@ -144,15 +144,15 @@ fn remote_answers_cost_one_stream_come_in_one_way_and_go_on_through_a_cut() {
             while !over.load(Ordering::SeqCst) {
                 let response = dig(here, "web.service.dc2.consul.").unwrap();
                 assert_eq!(response.ede.map(|(code, _)| code), Some(3));
-                causeway_testkit::harness::pause();
+                causeway_testkit::harness::poll_delay();
             }
         });
-        wait("the cut to be known", SOON, || {
+        wait("the cut to be known", TEST_TIMEOUT, || {
             let answer = here.get(WEB_PATH);
             let known = answer.code == 500 && answer.text().starts_with(NO_LINK_ERROR);
             if known { Ok(()) } else { Err(format!("{} {}", answer.code, answer.text())) }
         });
-        wait("the reason", SOON, || match here.get(&format!("{WEB_PATH}&stale")).header("x-causeway-reason") {
+        wait("the reason", TEST_TIMEOUT, || match here.get(&format!("{WEB_PATH}&stale")).header("x-causeway-reason") {
             Some("unreachable") => Ok(()),
             other => Err(format!("{other:?}")),
         });
@@ -162,7 +162,7 @@ fn remote_answers_cost_one_stream_come_in_one_way_and_go_on_through_a_cut() {
     for path in
         [format!("{WEB_PATH}&stale"), "/v1/catalog/service/web?dc=dc2&stale".into(), format!("{WEB_PATH}&cached")]
     {
-        let old = wait("an old answer that says so", SOON, || {
+        let old = wait("an old answer that says so", TEST_TIMEOUT, || {
             let old = here.get(&path).ok()?;
             let age: u64 = old.header("x-causeway-view-age").unwrap_or("0").parse().unwrap();
             if age > 0 { Ok(old) } else { Err(format!("{:?}", old.headers)) }
@@ -170,7 +170,7 @@ fn remote_answers_cost_one_stream_come_in_one_way_and_go_on_through_a_cut() {
         assert_eq!(old.json().unwrap().as_array().map(Vec::len), Some(2), "{path}");
         assert_eq!(old.header("x-consul-knownleader"), Some("false"));
         assert_eq!(old.header("x-cache"), path.contains("cached").then_some("HIT"));
-        wait("the reason", SOON, || match here.get(&path).header("x-causeway-reason") {
+        wait("the reason", TEST_TIMEOUT, || match here.get(&path).header("x-causeway-reason") {
             Some("unreachable") => Ok(()),
             other => Err(format!("{other:?}")),
         });
@@ -184,14 +184,14 @@ fn remote_answers_cost_one_stream_come_in_one_way_and_go_on_through_a_cut() {
     // An agent that starts now gets the views of the other agents.
     let mut late = super::identity::another(&federation, "late", "dc1-late", &json!({}));
     late.start_quietly();
-    let response = wait("what the others know", SOON, || match dig(&late, "web.service.dc2.consul.")? {
+    let response = wait("what the others know", TEST_TIMEOUT, || match dig(&late, "web.service.dc2.consul.")? {
         response if response.ttls.len() == 2 => Ok(response),
         response => Err(format!("{} {:?}", response.code, response.ede)),
     });
     assert_eq!(response.ede.map(|(code, _)| code), Some(3));
 
     late.kill();
-    wait("the age among the metrics", SOON, || {
+    wait("the age among the metrics", TEST_TIMEOUT, || {
         match metric(here, "causeway_views_oldest_age_seconds{datacenter=\"dc2\"}") {
             Some(age) if age > 0.0 => Ok(()),
             other => Err(format!("{other:?}")),
@@ -201,7 +201,7 @@ fn remote_answers_cost_one_stream_come_in_one_way_and_go_on_through_a_cut() {
     // Beyond `stale_if_unreachable`.
     here.edit_config(|c| c["federation"] = json!({"stale_if_unreachable": "1s"}));
     here.put("/v1/agent/reload", "").ok().unwrap();
-    let old = wait("too old for HTTP", SOON, || {
+    let old = wait("too old for HTTP", TEST_TIMEOUT, || {
         let old = here.get(&format!("{WEB_PATH}&stale"));
         if old.code == 500 { Ok(old) } else { Err(format!("{} {:?}", old.code, old.headers)) }
     });
@@ -216,13 +216,13 @@ fn remote_answers_cost_one_stream_come_in_one_way_and_go_on_through_a_cut() {
 
     // The link returns.
     wan.blackout(false);
-    wait("current answers again", SOON, || {
+    wait("current answers again", TEST_TIMEOUT, || {
         let live = here.get(&format!("{WEB_PATH}&stale")).ok()?;
         let current = here.get(WEB_PATH).ok()?.json()?.as_array().map(Vec::len);
         let age = live.header("x-causeway-view-age");
         if (age, current) == (Some("0"), Some(2)) { Ok(()) } else { Err(format!("{age:?} {current:?}")) }
     });
-    wait("DNS without a warning", SOON, || match dig(here, "web.service.dc2.consul.")?.ede {
+    wait("DNS without a warning", TEST_TIMEOUT, || match dig(here, "web.service.dc2.consul.")?.ede {
         None => Ok(()),
         warning => Err(format!("{warning:?}")),
     });
@@ -238,7 +238,7 @@ fn a_frozen_datacenter_costs_the_others_nothing() {
     federation.settle();
     let here = federation.agent("dc1");
     for name in ["consul.service.consul.", "consul.service.dc2.consul."] {
-        wait("warm names", SOON, || match dig(here, name)? {
+        wait("warm names", TEST_TIMEOUT, || match dig(here, name)? {
             response if response.ttls.len() == 1 => Ok(()),
             response => Err(format!("{}", response.code)),
         });
@@ -259,7 +259,7 @@ fn a_frozen_datacenter_costs_the_others_nothing() {
                 .collect();
             while calls.iter().any(|c| !c.is_finished()) {
                 assert_eq!(dig(here, "consul.service.consul.").unwrap().ttls.len(), 1);
-                causeway_testkit::harness::pause();
+                causeway_testkit::harness::poll_delay();
             }
             calls.into_iter().map(|c| c.join().unwrap()).collect()
         })
@@ -273,7 +273,7 @@ fn a_frozen_datacenter_costs_the_others_nothing() {
     causeway_testkit::harness::signal(child, "STOP");
 
     // A thread stops when it is next scheduled.
-    wait("every thread to stand still", SOON, || {
+    wait("every thread to stand still", TEST_TIMEOUT, || {
         let Ok(threads) = std::fs::read_dir(format!("/proc/{}/task", child.id())) else { return Ok(()) };
         let runs = threads.flatten().any(|thread| {
             let stat = std::fs::read_to_string(thread.path().join("stat")).unwrap_or_default();
@@ -294,7 +294,7 @@ fn a_frozen_datacenter_costs_the_others_nothing() {
     for (before, after) in before.iter().zip(&after) {
         assert!(*after < before + 16_384, "memory of those who ask: {before} to {after} KiB");
     }
-    wait("the datacenter to answer again", SOON, || match here.get("/v1/kv/key?dc=dc2").code {
+    wait("the datacenter to answer again", TEST_TIMEOUT, || match here.get("/v1/kv/key?dc=dc2").code {
         404 => Ok(()),
         code => Err(format!("{code}")),
     });
@@ -313,7 +313,7 @@ fn without_a_quorum_here_remote_and_cached_reads_go_on() {
     }
     federation.settle();
     let leader = federation.leader("dc1");
-    wait("a warm name of this datacenter", SOON, || {
+    wait("a warm name of this datacenter", TEST_TIMEOUT, || {
         match federation.agent("dc1").dig("consul.service.consul.", RecordType::SRV)? {
             reply if reply.answers.len() == 2 => Ok(()),
             reply => Err(format!("{reply:?}")),
@@ -322,7 +322,7 @@ fn without_a_quorum_here_remote_and_cached_reads_go_on() {
 
     federation.node_mut(&leader).kill();
     let here = federation.agent("dc1");
-    wait("the quorum to be lost", SOON, || {
+    wait("the quorum to be lost", TEST_TIMEOUT, || {
         let answer = http::request(here.http, "GET", "/v1/kv/a", b"");
         // On a busy machine, a read may time out before the server knows that it has no leader.
         let lost = answer.code == 500 && answer.text().contains("leader");

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::mpsc;
 
-use causeway_testkit::harness::{Federation, Node, Part, SOON, printed, wait, wait_for_exit};
+use causeway_testkit::harness::{Federation, Node, NodeKind, TEST_TIMEOUT, printed, wait, wait_for_exit};
 use serde_json::{Value, json};
 
 fn lines(path: &Path) -> Vec<Value> {
@@ -18,7 +18,7 @@ fn lines(path: &Path) -> Vec<Value> {
 
 /// Waits until the last line that a handler wrote satisfies `good`.
 fn last(what: &str, path: &Path, good: impl Fn(&Value) -> bool) -> Value {
-    wait(what, SOON, || match lines(path).pop() {
+    wait(what, TEST_TIMEOUT, || match lines(path).pop() {
         Some(line) if good(&line) => Ok(line),
         other => Err(format!("{other:?}")),
     })
@@ -65,7 +65,7 @@ fn handlers_run_when_something_changes() {
     let dir = federation.dir.0.clone();
     // A third machine, for monitoring.
     let mut config = federation.agent("dc1").config();
-    let boxes = Node::new("box", "dc1", Part::Agent, &dir);
+    let boxes = Node::new("box", "dc1", NodeKind::Agent, &dir);
     for (key, port) in [("serf_lan", boxes.serf), ("http", boxes.http), ("dns", boxes.dns), ("server", boxes.rpc)] {
         config["ports"][key] = json!(port);
     }
@@ -104,7 +104,7 @@ fn handlers_run_when_something_changes() {
     let agent = federation.agent("dc1");
 
     // A key with a script: at first it does not exist.
-    wait("the first run", SOON, || {
+    wait("the first run", TEST_TIMEOUT, || {
         fs::read_to_string(file("key"))
             .map_err(|e| e.to_string())
             .and_then(|t| if t.ends_with("null\n") { Ok(()) } else { Err(t) })
@@ -125,7 +125,7 @@ fn handlers_run_when_something_changes() {
     assert!(count(1)(&events), "{events}");
 
     // HTTP.
-    let (head, body) = requests.recv_timeout(SOON).unwrap();
+    let (head, body) = requests.recv_timeout(TEST_TIMEOUT).unwrap();
     assert!(head.starts_with("put /hook http/1.1"), "{head}");
     for header in ["x-hook: yes", "x-consul-index: ", "content-type: application/json"] {
         assert!(head.contains(header), "{head}");
@@ -133,7 +133,7 @@ fn handlers_run_when_something_changes() {
     assert_eq!(body, Value::Null);
     assert!(agent.put("/v1/kv/web/1", "a").ok().is_ok());
 
-    let (_, body) = requests.recv_timeout(SOON).unwrap();
+    let (_, body) = requests.recv_timeout(TEST_TIMEOUT).unwrap();
     assert_eq!((&body[0]["Key"], &body[0]["Value"]), (&json!("web/1"), &json!("YQ==")));
 
     // An unsupported watch type is logged once.
@@ -145,7 +145,7 @@ fn handlers_run_when_something_changes() {
     let hang = format!("echo $$ > {}; sleep 600", file("pid").display());
     watches(agent, &[first[0].clone(), json!({"type": "nodes", "args": ["sh", "-c", hang]})]);
     assert!(agent.put("/v1/agent/reload", "").ok().is_ok());
-    let pid = wait("the new handler", SOON, || {
+    let pid = wait("the new handler", TEST_TIMEOUT, || {
         let text = fs::read_to_string(file("pid")).map_err(|e| e.to_string())?;
         text.strip_suffix('\n').and_then(|pid| pid.parse::<u32>().ok()).ok_or(text)
     });
@@ -158,7 +158,7 @@ fn handlers_run_when_something_changes() {
     assert!(Path::new(&format!("/proc/{pid}")).exists());
     watches(agent, &[first[0].clone()]);
     assert!(agent.put("/v1/agent/reload", "").ok().is_ok());
-    wait("the handler to be killed", SOON, || match fs::read_to_string(format!("/proc/{pid}/stat")) {
+    wait("the handler to be killed", TEST_TIMEOUT, || match fs::read_to_string(format!("/proc/{pid}/stat")) {
         Ok(stat) if !stat.contains(") Z ") => Err(stat),
         _ => Ok(()),
     });

@@ -4,7 +4,7 @@ use std::thread::{JoinHandle, spawn};
 use std::time::{Duration, Instant};
 
 use causeway_testkit::harness::http::{self, Answer};
-use causeway_testkit::harness::{Node, SOON, wait};
+use causeway_testkit::harness::{Node, TEST_TIMEOUT, wait};
 use causeway_testkit::subject::Subject;
 use serde_json::{Value, json};
 
@@ -111,7 +111,7 @@ fn register(agent: &Node, name: &str, id: &str) {
 fn register_at(agent: &Node, name: &str, id: &str, port: u16) {
     let body = json!({"Name": name, "ID": id, "Port": port, "Check": {"TTL": "10m", "Status": "passing"}});
     agent.put("/v1/agent/service/register", &body.to_string()).ok().unwrap();
-    wait("the registration", SOON, || {
+    wait("the registration", TEST_TIMEOUT, || {
         let found = agent.get(&format!("/v1/health/service/{name}?passing")).json()?;
         if found.as_array().is_some_and(|f| f.iter().any(|s| s["Service"]["ID"] == id)) {
             Ok(())
@@ -126,7 +126,7 @@ fn services_wake_alone(subject: &Subject) {
     register(agent, "watched", "watched-1");
     let settled = |path: &str| {
         let mut last = 0;
-        wait("the index to rest", SOON, || {
+        wait("the index to rest", TEST_TIMEOUT, || {
             let index = agent.get(path).index();
             if std::mem::replace(&mut last, index) == index { Ok(index) } else { Err(index.to_string()) }
         })
@@ -138,7 +138,7 @@ fn services_wake_alone(subject: &Subject) {
         let other = format!("unrelated-{}", path.len());
         register(agent, &other, &other);
         agent.put(&format!("/v1/agent/service/deregister/{other}"), "").ok().unwrap();
-        wait("the other to go", SOON, || {
+        wait("the other to go", TEST_TIMEOUT, || {
             let found = agent.get(&format!("/v1/catalog/service/{other}")).json()?;
             if found == json!([]) { Ok(()) } else { Err(found.to_string()) }
         });
@@ -159,7 +159,7 @@ fn services_wake_alone(subject: &Subject) {
         }
 
         agent.put("/v1/agent/check/pass/service:watched-1", "").ok().unwrap();
-        wait("it to pass again", SOON, || {
+        wait("it to pass again", TEST_TIMEOUT, || {
             let found = agent.get("/v1/health/service/watched?passing").json()?;
             if found.as_array().is_some_and(|f| f.len() == 1) { Ok(()) } else { Err(found.to_string()) }
         });
@@ -264,7 +264,7 @@ fn lock_delay(subject: &Subject) {
     agent.put(&format!("/v1/session/destroy/{one}"), "").ok().unwrap();
     let early = agent.put(&format!("/v1/kv/delayed?acquire={two}"), "v").text();
     assert!(early == "false" || began.elapsed() >= Duration::from_secs(2), "acquired within the delay");
-    wait("the delay to pass", SOON, || match agent.put(&format!("/v1/kv/delayed?acquire={two}"), "v").text() {
+    wait("the delay to pass", TEST_TIMEOUT, || match agent.put(&format!("/v1/kv/delayed?acquire={two}"), "v").text() {
         text if text == "true" => Ok(()),
         text => Err(text),
     });
@@ -291,7 +291,7 @@ fn sessions_end(subject: &Subject) {
     let began = Instant::now();
     let short = session(agent, &json!({"TTL": "10s", "LockDelay": "0s"}));
     assert_eq!(agent.put(&format!("/v1/kv/timed?acquire={short}"), "v").text(), "true");
-    wait("the session to end", SOON, || match agent.get(&format!("/v1/session/info/{short}")).text() {
+    wait("the session to end", TEST_TIMEOUT, || match agent.get(&format!("/v1/session/info/{short}")).text() {
         text if text.trim() == "[]" => Ok(()),
         text => Err(text),
     });

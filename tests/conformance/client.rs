@@ -5,7 +5,7 @@ use std::net::{TcpStream, UdpSocket};
 use std::str::FromStr;
 use std::sync::LazyLock;
 
-use causeway_testkit::harness::SOON;
+use causeway_testkit::harness::TEST_TIMEOUT;
 use causeway_testkit::harness::http::Answer;
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query};
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
@@ -33,7 +33,7 @@ impl Dig<'_> {
 /// Sends a GET over IPv6; returns the complete response.
 pub fn get_v6(port: u16, path: &str) -> std::io::Result<String> {
     let mut stream = TcpStream::connect(("::1", port))?;
-    stream.set_read_timeout(Some(SOON))?;
+    stream.set_read_timeout(Some(TEST_TIMEOUT))?;
     write!(stream, "GET {path} HTTP/1.1\r\nHost: [::1]\r\nConnection: close\r\n\r\n")?;
     let mut text = String::new();
     stream.read_to_string(&mut text)?;
@@ -110,7 +110,7 @@ fn record(record: &Record) -> String {
 
 fn over_udp(host: &str, port: u16, question: &[u8]) -> std::io::Result<Vec<u8>> {
     let socket = UdpSocket::bind((host, 0))?;
-    socket.set_read_timeout(Some(SOON))?;
+    socket.set_read_timeout(Some(TEST_TIMEOUT))?;
     socket.connect((host, port))?;
     socket.send(question)?;
     let mut buffer = vec![0u8; 65_535];
@@ -121,7 +121,7 @@ fn over_udp(host: &str, port: u16, question: &[u8]) -> std::io::Result<Vec<u8>> 
 
 fn over_tcp(host: &str, port: u16, question: &[u8]) -> std::io::Result<Vec<u8>> {
     let mut stream = TcpStream::connect((host, port))?;
-    stream.set_read_timeout(Some(SOON))?;
+    stream.set_read_timeout(Some(TEST_TIMEOUT))?;
     stream.write_all(&u16::try_from(question.len()).unwrap().to_be_bytes())?;
     stream.write_all(question)?;
     let mut len = [0u8; 2];

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::Instant;
 
-use causeway_testkit::harness::{self, SOON, http};
+use causeway_testkit::harness::{self, TEST_TIMEOUT, http};
 use causeway_testkit::subject::Subject;
 
 use crate::client::{self, Dig};
@@ -146,15 +146,18 @@ fn settle(subject: &Subject, step: &Step, variables: &mut Variables, record: boo
         });
         // An agent that does not know a name yet may return SERVFAIL if the servers respond too late; retry, as resolvers do.
         let fails = |lines: &[String]| lines.first().is_some_and(|line| line.starts_with("ServFail"));
-        let late = fails(&found) && !fails(expected) && began.elapsed() <= SOON;
+        let late = fails(&found) && !fails(expected) && began.elapsed() <= TEST_TIMEOUT;
         // Other steps are repeated only if they have a condition.
-        if (conditions.is_empty() && !late) || (holds && (record || *expected == found)) || began.elapsed() > SOON {
+        if (conditions.is_empty() && !late)
+            || (holds && (record || *expected == found))
+            || began.elapsed() > TEST_TIMEOUT
+        {
             if !holds {
                 println!("{}: {conditions:?} never held", step.request);
             }
             return found;
         }
-        harness::pause();
+        harness::poll_delay();
     }
 }
 

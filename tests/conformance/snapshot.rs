@@ -1,7 +1,7 @@
 //! Snapshots: save, restore, and reject damaged ones. The products have different snapshot contents, so only the behavior is compared.
 
 use causeway_testkit::harness::http::{Answer, request};
-use causeway_testkit::harness::{SOON, wait};
+use causeway_testkit::harness::{TEST_TIMEOUT, wait};
 use causeway_testkit::subject::Subject;
 
 pub fn run(subject: &Subject) {
@@ -32,7 +32,7 @@ pub fn run(subject: &Subject) {
 
     let restored = archive("PUT", "/v1/snapshot", &saved.body);
     assert_eq!((restored.code, restored.text().as_str()), (200, ""));
-    wait("the state of before", SOON, || {
+    wait("the state of before", TEST_TIMEOUT, || {
         let stored = agent.get("/v1/kv/kept?raw&consistent");
         let later = agent.get("/v1/kv/later?consistent");
         if (stored.text().as_str(), later.code) == ("1", 404) {

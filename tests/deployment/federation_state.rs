@@ -19,7 +19,7 @@ use causeway_proto::kv::{ApplyRequest, GetRequest, ListRequest, Verb};
 use causeway_proto::meta::Meta;
 use causeway_proto::rejection::Reason;
 use causeway_rpc::dial::Dialer;
-use causeway_testkit::harness::{Federation, Node, SOON, causeway, http, wait};
+use causeway_testkit::harness::{Federation, Node, TEST_TIMEOUT, causeway, http, wait};
 use serde_json::{Value, json};
 
 use crate::fixture::{Deployment, Machine, Options, printed, succeeded};
@@ -139,13 +139,13 @@ fn a_rotation_renews_the_certificates_of_members_and_no_other() {
     let target = third.home.join("linked.pem");
     fs::rename(&link, &target).unwrap();
     std::os::unix::fs::symlink(&target, &link).unwrap();
-    wait("the rotation to reach the renewals", SOON, || {
+    wait("the rotation to reach the renewals", TEST_TIMEOUT, || {
         let output = printed(&first.cli(&["federation", "rotate", "authority", "-timeout=2s"]));
         if output.contains("dc1: 4 members have certificates of the new authority") { Ok(()) } else { Err(output) }
     });
 
     let request = RenewRequest {
-        certificate: Material::load(outsider.clone(), "consul").unwrap().shown(),
+        certificate: Material::load(outsider.clone(), "consul").unwrap().certificate_der(),
         csr: KeyRequest::new(Some(&fs::read_to_string(outsider.key.as_ref().unwrap()).unwrap())).unwrap().csr,
         proof: Vec::new(),
     };
@@ -154,7 +154,7 @@ fn a_rotation_renews_the_certificates_of_members_and_no_other() {
     assert!(refused.message().contains("of another authority"), "{refused}");
 
     fs::rename(&target, &link).unwrap();
-    wait("the rotation to end", SOON, || succeeded(&first.cli(&["federation", "rotate", "authority"])));
+    wait("the rotation to end", TEST_TIMEOUT, || succeeded(&first.cli(&["federation", "rotate", "authority"])));
     for server in deployment.machines.iter().filter(|machine| machine.is_server()) {
         let command_line = Material::load(files(server, "cli"), "consul").unwrap();
         assert!(!old.has_issued(&command_line.chain()[0]), "{}", server.name);
@@ -162,7 +162,7 @@ fn a_rotation_renews_the_certificates_of_members_and_no_other() {
         let Files { ca, cert, key } = command_line.files();
         let flags = [("ca-file", &ca[0]), ("client-cert", &cert.unwrap()), ("client-key", &key.unwrap())]
             .map(|(flag, file)| format!("-{flag}={}", file.display()));
-        wait("the command line to work", SOON, || {
+        wait("the command line to work", TEST_TIMEOUT, || {
             succeeded(&server.cli(&["members", &flags[0], &flags[1], &flags[2]]))
         });
     }
@@ -185,18 +185,18 @@ fn the_command_line_has_a_certificate_of_its_own_that_is_renewed() {
     second.terminate();
     issue(&first_authority(first), Kind::Cli, "dc2", day * 300, &files(second, "cli"));
     second.start();
-    wait("the renewal through dc1", SOON, || {
+    wait("the renewal through dc1", TEST_TIMEOUT, || {
         let ends = Material::load(files(second, "cli"), "consul").map_err(|error| error.to_string())?.not_after();
         if ends > SystemTime::now() + day * 360 { Ok(()) } else { Err(second.log()) }
     });
-    wait("the command line to work", SOON, || succeeded(&second.cli(&["members"])));
+    wait("the command line to work", TEST_TIMEOUT, || succeeded(&second.cli(&["members"])));
 
     // A directory of release 0.2.0 has no such certificate, and gets one with the other new ones.
     let own = files(second, "cli");
     [own.cert, own.key].into_iter().for_each(|file| fs::remove_file(file.unwrap()).unwrap());
     let token = first.run(&["federation", "token", "create", "-renew", "-forgotten", "dc2"]);
     second.run(&["federation", "join", token.trim()]);
-    wait("the command line to work", SOON, || succeeded(&second.cli(&["members"])));
+    wait("the command line to work", TEST_TIMEOUT, || succeeded(&second.cli(&["members"])));
 }
 
 /// Tries every way by which users read and write keys of dc1, with a token that has all permissions.
@@ -249,7 +249,7 @@ fn use_all_keys(deployment: &Deployment) {
             client.apply(meta.request(write)).await.err(),
         ]
     });
-    assert_eq!(refusals.map(|refusal| refusal.map(|status| Reason::of(&status))), [Some(Reason::Denied); 3]);
+    assert_eq!(refusals.map(|refusal| refusal.map(|status| Reason::from_status(&status))), [Some(Reason::Denied); 3]);
 }
 
 #[test]
@@ -270,7 +270,7 @@ fn users_neither_see_nor_change_the_state_of_the_federation_before_and_after_it_
     assert_eq!(stored_state(server), before);
     assert!(!server.run(&["operator", "feature-level"]).contains("Feature level: 4"), "the way back is closed");
 
-    wait("the feature level", SOON, || succeeded(&server.cli(&["operator", "feature-level", "-raise"])));
+    wait("the feature level", TEST_TIMEOUT, || succeeded(&server.cli(&["operator", "feature-level", "-raise"])));
     use_all_keys(&deployment);
     let moved: Vec<_> = before.into_iter().map(|(_, entry)| ("Federation".to_owned(), entry)).collect();
     assert_eq!(stored_state(server), moved);
@@ -313,9 +313,9 @@ fn replication_of_keys_leaves_the_state_of_both_datacenters_alone() {
     federation.settle();
 
     federation.agent("dc1").put("/v1/kv/causeway/mine", "1").ok().unwrap();
-    wait("the copy", SOON, || federation.agent("dc2").get("/v1/kv/causeway/mine").ok());
+    wait("the copy", TEST_TIMEOUT, || federation.agent("dc2").get("/v1/kv/causeway/mine").ok());
     let identity = |datacenter: &str| {
-        wait("an identity", SOON, || {
+        wait("an identity", TEST_TIMEOUT, || {
             let file = federation.dir.0.join("state.snap");
             fs::write(&file, federation.agent(datacenter).get("/v1/snapshot").ok()?.body).unwrap();
             let decoded =
@@ -354,8 +354,9 @@ fn a_server_and_a_gateway_of_an_earlier_release_keep_their_state() {
 
     let create = |federation: &Federation, datacenter: &str| {
         let body = json!({ "Datacenter": datacenter }).to_string();
-        let made =
-            wait("a join token", SOON, || federation.node("dc1-gateway").put("/v1/federation/token", &body).json());
+        let made = wait("a join token", TEST_TIMEOUT, || {
+            federation.node("dc1-gateway").put("/v1/federation/token", &body).json()
+        });
         made["Token"].as_str().unwrap().to_owned()
     };
     let join = |federation: &Federation, token: &str, out: &str| {
@@ -370,7 +371,7 @@ fn a_server_and_a_gateway_of_an_earlier_release_keep_their_state() {
     agent.put("/v1/kv/app/name", "shop").ok().unwrap();
     http::request(agent.http, "DELETE", "/v1/kv/?recurse", b"").ok().unwrap();
     agent.put("/v1/kv/marker", "").ok().unwrap();
-    let stored = wait("the earlier release to catch up", SOON, || {
+    let stored = wait("the earlier release to catch up", TEST_TIMEOUT, || {
         let keys = federation.node("dc1-server-1").get("/v1/kv/?keys&stale").text();
         if keys.contains("marker") { Ok(keys) } else { Err(keys) }
     });
@@ -385,7 +386,7 @@ fn a_server_and_a_gateway_of_an_earlier_release_keep_their_state() {
     server.terminate();
     server.program = None;
     server.start();
-    wait("the feature level", SOON, || federation.agent("dc1").put("/v1/operator/feature-level", "").ok());
+    wait("the feature level", TEST_TIMEOUT, || federation.agent("dc1").put("/v1/operator/feature-level", "").ok());
 
     join(&federation, &tokens[1], "third").unwrap();
     assert!(join(&federation, &tokens[0], "again").unwrap_err().contains("the token was used"));

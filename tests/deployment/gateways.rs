@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use causeway_testkit::harness::{SOON, wait};
+use causeway_testkit::harness::{TEST_TIMEOUT, wait};
 use serde_json::{Value, json};
 
 use crate::fixture::{Deployment, Machine, Options, PUBLIC, Uplink, printed, succeeded};
@@ -16,7 +16,7 @@ fn status(deployment: &Deployment, machine: &Machine, datacenter: &str) -> Resul
 }
 
 fn wait_for_state(deployment: &Deployment, machine: &Machine, datacenter: &str, state: &str) -> Value {
-    wait(&format!("{} to show {datacenter} as {state}", machine.name), SOON, || {
+    wait(&format!("{} to show {datacenter} as {state}", machine.name), TEST_TIMEOUT, || {
         let row = status(deployment, machine, datacenter)?;
         if row["State"] == state { Ok(row) } else { Err(row.to_string()) }
     })
@@ -26,7 +26,7 @@ fn wait_for_state(deployment: &Deployment, machine: &Machine, datacenter: &str, 
 fn reaches(caller: &Machine, datacenter: &str) {
     let name = format!("web.service.{datacenter}.consul");
     let listed = || caller.get("/v1/catalog/datacenters", "").json();
-    wait(&format!("{} to reach {name}", caller.name), SOON, || match listed()? {
+    wait(&format!("{} to reach {name}", caller.name), TEST_TIMEOUT, || match listed()? {
         all if all.as_array().unwrap().contains(&json!(datacenter)) => {
             virtual_address(caller, &name).and_then(|_| caller.connect(&name))
         }
@@ -43,7 +43,7 @@ fn reaches(caller: &Machine, datacenter: &str) {
 /// The addresses in a new join token of this gateway.
 fn token_addresses(gateway: &Machine) -> Value {
     let create = ["federation", "token", "create", "-datacenter", "dc9", "-format=json"];
-    let token = wait("a join token", SOON, || succeeded(&gateway.cli(&create)));
+    let token = wait("a join token", TEST_TIMEOUT, || succeeded(&gateway.cli(&create)));
     serde_json::from_str::<Value>(&token).unwrap()["Addresses"].clone()
 }
 
@@ -83,7 +83,7 @@ fn gateways_without_links_use_the_one_that_has_them() {
     assert!(reason.contains("through the gateway dc1-server-1 of this datacenter"), "{reason}");
 
     // dc1 cannot dial the private address of dc2, which is no error of dc1.
-    wait("a failed dial", SOON, || match status(&deployment, second, "dc2")?["Candidates"].to_string() {
+    wait("a failed dial", TEST_TIMEOUT, || match status(&deployment, second, "dc2")?["Candidates"].to_string() {
         candidates if candidates.contains("10.2.0.1:443") => Ok(()),
         candidates => Err(candidates),
     });
@@ -126,13 +126,13 @@ fn a_reloaded_address_reaches_join_tokens_and_other_datacenters() {
         gateway.edit_config("server.json", |config| config["gateway"]["advertise"] = json!([public]));
         gateway.run(&["reload"]);
     }
-    wait("dc2 to link to the second gateway through the first", SOON, || {
+    wait("dc2 to link to the second gateway through the first", TEST_TIMEOUT, || {
         let links = status(&deployment, deployment.server("dc2"), "dc1")?["Links"].clone();
         let is_wanted = |link: &Value| link["Gateway"] == second.name && link["State"] == "up";
         if links.as_array().into_iter().flatten().any(is_wanted) { Ok(()) } else { Err(links.to_string()) }
     });
 
-    wait("the third gateway to learn the address", SOON, || {
+    wait("the third gateway to learn the address", TEST_TIMEOUT, || {
         let members = third.get("/v1/agent/members", &deployment.token("dc1")).ok()?.text();
         if members.contains(&public) { Ok(()) } else { Err(members) }
     });
@@ -201,7 +201,7 @@ fn a_killed_gateway_is_one_event() {
     deployment.create("causeway federation create dc1=10.1.0.1 dc2=10.2.0.1 dc3=10.3.0.1", &Options::default());
     let observer = deployment.server("dc1");
     let events_up_to = |field: &str, value: &str| {
-        wait(&format!("an event with the {field} {value}"), SOON, || {
+        wait(&format!("an event with the {field} {value}"), TEST_TIMEOUT, || {
             let found = observer.get("/v1/internal/federation?changes=100", &deployment.token("dc1")).json()?;
             let all = found["History"]["Changes"].as_array().into_iter().flatten();
             let events: Vec<Value> = all.filter(|change| change["Datacenter"] == "dc3").cloned().collect();
@@ -211,7 +211,7 @@ fn a_killed_gateway_is_one_event() {
 
     // dc2 offers a relay path to dc3 for as long as it names it as a neighbour.
     let wait_for_relay_path = |expected: bool| {
-        wait("dc1 to learn the links of dc2", SOON, || {
+        wait("dc1 to learn the links of dc2", TEST_TIMEOUT, || {
             let row = status(&deployment, observer, "dc2")?;
             let has_path = row["Neighbours"].as_array().unwrap().contains(&json!("dc3"));
             if has_path == expected { Ok(()) } else { Err(row.to_string()) }
@@ -219,7 +219,7 @@ fn a_killed_gateway_is_one_event() {
     };
 
     wait_for_relay_path(true);
-    wait("a standby over TCP, whose end reveals the kill at once", SOON, || {
+    wait("a standby over TCP, whose end reveals the kill at once", TEST_TIMEOUT, || {
         let links = status(&deployment, observer, "dc3")?["Links"].clone();
         let is_standby = |link: &Value| link["Transport"] == "tcp" && link["State"] == "up";
         if links.as_array().into_iter().flatten().any(is_standby) { Ok(()) } else { Err(links.to_string()) }

@@ -5,7 +5,7 @@
 
 use std::fs;
 
-use causeway_testkit::harness::{SOON, wait};
+use causeway_testkit::harness::{TEST_TIMEOUT, wait};
 use serde_json::{Value, json};
 
 use self::Report::*;
@@ -107,7 +107,7 @@ fn await_reports(deployment: &Deployment, reports: Reports<'_>, are_good: bool, 
         {
             let token = &token;
             scope.spawn(move || {
-                wait(&format!("{report:?} at {name} {when}"), SOON, || {
+                wait(&format!("{report:?} at {name} {when}"), TEST_TIMEOUT, || {
                     match (report.read(deployment.machine(name), token), are_good) {
                         (Ok(()), false) => Err("it says that all is well".to_owned()),
                         (Err(_), false) => Ok(()),
@@ -214,7 +214,7 @@ fn failures_inside_a_datacenter_are_reported() {
                     drop(config["gateway"].as_object_mut().unwrap().remove("ca_key_file"))
                 })
             });
-            wait("the doctor to name the cause", SOON, || {
+            wait("the doctor to name the cause", TEST_TIMEOUT, || {
                 let text = printed(&deployment.server("dc3").cli(&["federation", "doctor", "dc3"]));
                 if text.contains("no gateway has the CA key") && !text.ends_with("No check failed\n") {
                     Ok(())
@@ -262,7 +262,7 @@ fn failures_between_datacenters_are_reported() {
         let server = deployment.server("dc3");
         server.kill();
         server.start();
-        wait("a restarted server to say that it does not know the datacenters", SOON, || {
+        wait("a restarted server to say that it does not know the datacenters", TEST_TIMEOUT, || {
             let text = server.get("/v1/catalog/datacenters", "").text();
             if text.contains("are not known") { Ok(()) } else { Err(text) }
         });
@@ -317,7 +317,7 @@ fn a_server_without_space_for_snapshots_keeps_running() {
     let write = || server.put("/v1/kv/large", &token, &"x".repeat(100_000)).ok().unwrap();
 
     let full = SmallDisk::mount(&server.config_dir.join("data/raft/snapshots"));
-    wait("two failed snapshots", SOON, || {
+    wait("two failed snapshots", TEST_TIMEOUT, || {
         write();
         if job()["Failures"].as_u64() >= Some(2) { Ok(()) } else { Err(job().to_string()) }
     });
@@ -325,7 +325,7 @@ fn a_server_without_space_for_snapshots_keeps_running() {
 
     let runs = job()["Runs"].as_u64();
     drop(full);
-    wait("a snapshot once there is space", SOON, || {
+    wait("a snapshot once there is space", TEST_TIMEOUT, || {
         if job()["Runs"].as_u64() > runs { Ok(()) } else { Err(job().to_string()) }
     });
     write();

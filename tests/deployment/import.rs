@@ -6,7 +6,7 @@ mod takeover;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use causeway_testkit::harness::{SOON, wait};
+use causeway_testkit::harness::{TEST_TIMEOUT, wait};
 use serde_json::{Value, json};
 
 use self::mock_consul::{BUILT_IN, MANAGEMENT, MockConsul};
@@ -130,7 +130,9 @@ fn the_policies_and_the_anonymous_token_of_the_federation_stay(deployment: &Depl
     // Both ends have an equal role, whose policy differs.
     dc1.run(&["acl", "policy", "create", "-name", "ops", "-rules", r#"key_prefix "" { policy = "write" }"#]);
     dc1.run(&["acl", "role", "create", "-name", "ops", "-policy-name", "ops"]);
-    wait("dc3 to know the role", SOON, || deployment.server("dc3").get("/v1/acl/role/name/ops", &management).ok());
+    wait("dc3 to know the role", TEST_TIMEOUT, || {
+        deployment.server("dc3").get("/v1/acl/role/name/ops", &management).ok()
+    });
     add_policy(consul, "ops", r#"key_prefix "" { policy = "read" }"#);
     let role = json!({"ID": "id-of-role", "Name": "ops", "Policies": [{"ID": "id-of-ops", "Name": "ops"}]});
     consul.set("/v1/acl/roles", json!([role]));
@@ -152,7 +154,7 @@ fn the_policies_and_the_anonymous_token_of_the_federation_stay(deployment: &Depl
     consul.set("/v1/acl/tokens", json!([{"AccessorID": BUILT_IN, "Policies": links}]));
     let (code, output) = import(deployment, consul, &["-overwrite-shared", "-delete"]);
     assert_eq!(code, Some(0), "{output}");
-    wait("dc3 to answer without a token", SOON, || deployment.server("dc3").get("/v1/kv/app/version", "").ok());
+    wait("dc3 to answer without a token", TEST_TIMEOUT, || deployment.server("dc3").get("/v1/kv/app/version", "").ok());
     assert_eq!(deployment.server("dc2").get("/v1/kv/app/version", "").code, 403);
     assert_eq!(dc1.get("/v1/catalog/service/web", "").json().unwrap().as_array().map(Vec::len), Some(1));
     assert_eq!(dc1.get("/v1/acl/token/self", &secret(1)).code, 403, "a token that Consul deleted is deleted");

@@ -4,7 +4,7 @@
 use std::io::{BufRead, BufReader, Write};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
 
-use causeway_testkit::harness::{SOON, wait};
+use causeway_testkit::harness::{TEST_TIMEOUT, wait};
 use serde_json::{Value, json};
 
 use crate::fixture::{Deployment, Machine, Options, PUBLIC, Uplink, code_blocks, copy_directory, section};
@@ -66,7 +66,7 @@ fn reaches(caller: &Machine, name: &str, datacenters: &[&str]) {
         machine if datacenters.iter().any(|datacenter| machine == format!("{datacenter}-agent")) => Ok(()),
         machine => Err(format!("{machine} answered")),
     };
-    wait(&format!("{} to reach {name} in {datacenters:?}", caller.name), SOON, || {
+    wait(&format!("{} to reach {name} in {datacenters:?}", caller.name), TEST_TIMEOUT, || {
         virtual_address(caller, name)?;
         connect()
     });
@@ -78,7 +78,7 @@ fn reaches(caller: &Machine, name: &str, datacenters: &[&str]) {
 fn datacenters_are_listed_and_reached(deployment: &Deployment) {
     let datacenters = deployment.datacenters();
     for caller in callers(deployment) {
-        wait(&format!("{} to list all datacenters", caller.name), SOON, || {
+        wait(&format!("{} to list all datacenters", caller.name), TEST_TIMEOUT, || {
             let mut listed: Vec<String> =
                 serde_json::from_value(caller.get("/v1/catalog/datacenters", "").json()?).unwrap();
             listed.sort();
@@ -201,7 +201,7 @@ fn a_datacenter_that_is_added_later() {
 
     deployment.join("dc3", &step("federation join").replace("-out /etc/causeway", ""), &Options::default());
     deployment.start_agents(&Options::default());
-    wait("the doctor to find no fault", SOON, || deployment.server("dc3").shell(step("federation doctor")));
+    wait("the doctor to find no fault", TEST_TIMEOUT, || deployment.server("dc3").shell(step("federation doctor")));
     works(&deployment);
 }
 

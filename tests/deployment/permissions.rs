@@ -6,14 +6,14 @@ use std::io::{ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt;
 
-use causeway_testkit::harness::{SOON, free_port, http, wait};
+use causeway_testkit::harness::{TEST_TIMEOUT, free_port, http, wait};
 use serde_json::{Value, json};
 
 use crate::fixture::{Deployment, Machine, Options};
 
 /// Waits until the caller's agent listens for a name, and returns the address.
 fn virtual_address(caller: &Machine, name: &str) -> SocketAddr {
-    wait(&format!("a virtual address for {name}"), SOON, || match caller.resolve(name)? {
+    wait(&format!("a virtual address for {name}"), TEST_TIMEOUT, || match caller.resolve(name)? {
         SocketAddr::V4(at) if at.ip().octets()[0] == 127 && at.ip().octets()[1] & 0xc0 == 64 => Ok(at.into()),
         real => Err(real.to_string()),
     })
@@ -27,7 +27,7 @@ fn answer(caller: &Machine, at: SocketAddr) -> Result<String, String> {
 
 /// Connects until `causeway reach list` has this reason. No connection may be answered.
 fn assert_refused(deployment: &Deployment, caller: &Machine, at: SocketAddr, reason: &str) {
-    wait(&format!("the refusal {reason:?}"), SOON, || {
+    wait(&format!("the refusal {reason:?}"), TEST_TIMEOUT, || {
         let answered = answer(caller, at);
         assert!(answered.is_err(), "{at} on {} answered {answered:?}", caller.name);
         let listed = caller.get("/v1/internal/reach", &deployment.token("dc1")).json()?;
@@ -38,7 +38,7 @@ fn assert_refused(deployment: &Deployment, caller: &Machine, at: SocketAddr, rea
 
 /// Waits until the other end has closed or reset a connection.
 fn assert_ends(stream: &mut TcpStream, what: &str) {
-    stream.set_read_timeout(Some(SOON)).unwrap();
+    stream.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
     let read = stream.read(&mut [0]).map_err(|error| error.kind());
     assert!(matches!(read, Ok(0) | Err(ErrorKind::ConnectionReset)), "{what} goes on: {read:?}");
 }
@@ -46,10 +46,11 @@ fn assert_ends(stream: &mut TcpStream, what: &str) {
 /// Connects to a listener of the test through the gateways, and returns both ends.
 fn connect(caller: &Machine, at: SocketAddr, listener: &TcpListener) -> (TcpStream, TcpStream) {
     listener.set_nonblocking(true).unwrap();
-    let mut near = wait("a listener", SOON, || caller.within(|| TcpStream::connect(at)).map_err(|e| e.to_string()));
-    let (mut far, _) = wait("the connection to arrive", SOON, || listener.accept().map_err(|e| e.to_string()));
+    let mut near =
+        wait("a listener", TEST_TIMEOUT, || caller.within(|| TcpStream::connect(at)).map_err(|e| e.to_string()));
+    let (mut far, _) = wait("the connection to arrive", TEST_TIMEOUT, || listener.accept().map_err(|e| e.to_string()));
     far.write_all(b"!").unwrap();
-    near.set_read_timeout(Some(SOON)).unwrap();
+    near.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
     near.read_exact(&mut [0]).unwrap();
     (near, far)
 }
@@ -115,7 +116,7 @@ fn registering_an_exported_service_opens_nothing_else() {
     export(&deployment, &block);
     caller.put("/v1/catalog/register?dc=dc2", &deployment.token("dc1"), &body).ok().unwrap();
     elsewhere.set_nonblocking(true).unwrap();
-    wait("the network to be allowed", SOON, || {
+    wait("the network to be allowed", TEST_TIMEOUT, || {
         let mut attempt = caller.within(|| TcpStream::connect(to_elsewhere)).map_err(|e| e.to_string())?;
         attempt.set_read_timeout(Some(std::time::Duration::from_millis(500))).unwrap();
         let _ = attempt.read(&mut [0]);
@@ -203,7 +204,7 @@ fn agents_of_the_earlier_release_connect_without_a_token_only_in_an_upgraded_dat
         config["gateway"].as_object_mut().unwrap().remove("connect_without_token").unwrap();
     });
     gateway.start();
-    assert_eq!(wait("an answer", SOON, || answer(caller, at)), "dc1-agent");
+    assert_eq!(wait("an answer", TEST_TIMEOUT, || answer(caller, at)), "dc1-agent");
     assert!(gateway.log().contains("gateway.connect_without_token"), "{}", gateway.log());
 }
 
@@ -230,7 +231,7 @@ fn secrets_of_the_configuration_are_shown_nowhere() {
     let agent = deployment.agent("dc1");
     let management = deployment.token("dc1");
     let containing = |what: &str, read: &dyn Fn() -> String| {
-        wait(what, SOON, || Some(read()).filter(|text| text.contains(what)).ok_or_else(read))
+        wait(what, TEST_TIMEOUT, || Some(read()).filter(|text| text.contains(what)).ok_or_else(read))
     };
 
     let recorded = agent.cli_as(&management, &["debug", "-capture", "agent", "-output", "recorded"]);

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 
-use causeway_testkit::harness::{SOON, http, signal, wait};
+use causeway_testkit::harness::{TEST_TIMEOUT, http, signal, wait};
 use hickory_proto::rr::RecordType;
 use serde_json::{Value, json};
 
@@ -32,8 +32,8 @@ impl Drop for Daemon {
     fn drop(&mut self) {
         signal(&self.0, "INT");
         let began = std::time::Instant::now();
-        while self.0.try_wait().unwrap().is_none() && began.elapsed() < SOON {
-            causeway_testkit::harness::pause();
+        while self.0.try_wait().unwrap().is_none() && began.elapsed() < TEST_TIMEOUT {
+            causeway_testkit::harness::poll_delay();
         }
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -41,7 +41,7 @@ impl Drop for Daemon {
 }
 
 fn await_address(machine: &Machine, name: &str) {
-    wait(&format!("{name} at {}", machine.name), SOON, || match machine.dig(name, RecordType::A)? {
+    wait(&format!("{name} at {}", machine.name), TEST_TIMEOUT, || match machine.dig(name, RecordType::A)? {
         reply if reply.answers.is_empty() => Err(format!("{reply:?}")),
         _ => Ok(()),
     });
@@ -107,18 +107,18 @@ fn a_nomad_template_reads_another_datacenter() {
     });
     fs::write(machine.home.join("nomad.json"), config.to_string()).unwrap();
     let _running = Daemon::start(machine, command(&["agent", "-dev", "-config", "nomad.json"]), "nomad.log");
-    wait("Nomad to use its client", SOON, || {
+    wait("Nomad to use its client", TEST_TIMEOUT, || {
         run(&["node", "status"]).and_then(|text| if text.contains("ready") { Ok(()) } else { Err(text) })
     });
-    wait("the setup", SOON, || {
+    wait("the setup", TEST_TIMEOUT, || {
         run(&["setup", "consul", "-y", "-jwks-url", "http://127.0.0.1:4646/.well-known/jwks.json"])
     });
-    wait("the role in dc2", SOON, || machine.get("/v1/acl/role/name/nomad-default-tasks", &token).ok());
+    wait("the role in dc2", TEST_TIMEOUT, || machine.get("/v1/acl/role/name/nomad-default-tasks", &token).ok());
 
     let output = machine.home.join("upstreams");
     fs::write(machine.home.join("shop.nomad"), JOB.replace("OUTPUT", output.to_str().unwrap())).unwrap();
     run(&["job", "run", "-detach", "shop.nomad"]).unwrap();
-    wait("the rendered template", SOON, || match fs::read_to_string(&output).unwrap_or_default().as_str() {
+    wait("the rendered template", TEST_TIMEOUT, || match fs::read_to_string(&output).unwrap_or_default().as_str() {
         "dc3-agent" => Ok(()),
         other => Err(format!("{other:?}; see nomad.log")),
     });
@@ -156,18 +156,20 @@ fn vault_keeps_its_secrets_when_the_leader_dies() {
         });
         if answer.code == 204 { Ok(Value::Null) } else { answer.json() }
     };
-    let keys = wait("Vault's keys", SOON, || {
+    let keys = wait("Vault's keys", TEST_TIMEOUT, || {
         call("PUT", "/v1/sys/init", "", json!({ "secret_shares": 1, "secret_threshold": 1 }))
     });
     let root = keys["root_token"].as_str().unwrap();
     call("PUT", "/v1/sys/unseal", "", json!({ "key": keys["keys"][0] })).unwrap();
-    wait("an active Vault", SOON, || call("POST", "/v1/sys/mounts/secret", root, json!({ "type": "kv" })));
+    wait("an active Vault", TEST_TIMEOUT, || call("POST", "/v1/sys/mounts/secret", root, json!({ "type": "kv" })));
 
     call("PUT", "/v1/secret/before", root, json!({ "value": "one" })).unwrap();
     await_address(deployment.agent("dc3"), "active.vault.service.dc1.consul");
 
     deployment.leader("dc1").kill();
-    wait("a write under the next leader", SOON, || call("PUT", "/v1/secret/after", root, json!({ "value": "two" })));
+    wait("a write under the next leader", TEST_TIMEOUT, || {
+        call("PUT", "/v1/secret/after", root, json!({ "value": "two" }))
+    });
     for (name, value) in [("before", "one"), ("after", "two")] {
         assert_eq!(call("GET", &format!("/v1/secret/{name}"), root, json!({})).unwrap()["data"]["value"], value);
     }

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use causeway_testkit::harness::{SOON, wait};
+use causeway_testkit::harness::{TEST_TIMEOUT, wait};
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::{RData, RecordType};
 use serde_json::json;
@@ -12,7 +12,7 @@ use crate::fixture::{Deployment, Machine, Options, code_blocks, succeeded};
 /// Waits until `shop.corp.example` is a CNAME for `web` in the datacenter of `provider`, with its virtual address.
 fn await_shop_in(agent: &Machine, provider: &Machine) {
     let service = format!("web.service.{}.consul", provider.datacenter);
-    wait(&format!("shop to be {service}"), SOON, || {
+    wait(&format!("shop to be {service}"), TEST_TIMEOUT, || {
         let direct = agent.dig(&service, RecordType::A)?.answers;
         match agent.dig("shop.corp.example", RecordType::A)?.answers.as_slice() {
             [RData::CNAME(target), RData::A(address)]

@@ -187,7 +187,7 @@ impl KeyClient {
                 }
             };
             if !responded {
-                harness::pause();
+                harness::poll_delay();
             }
         }
         self.log
@@ -328,7 +328,7 @@ pub fn locker(endpoint: &Endpoint, world: &World, id: usize, seed: u64) -> Vec<(
             let count = made.entry(lock).or_default();
             *count += 1;
             if *count > 10 {
-                harness::pause();
+                harness::poll_delay();
                 continue;
             }
             let ttl = if expires { json!(format!("{}ms", SESSION_TTL.as_millis())) } else { json!("") };
@@ -342,7 +342,7 @@ pub fn locker(endpoint: &Endpoint, world: &World, id: usize, seed: u64) -> Vec<(
                 note(start, locks::Call::Create(number), Some(locks::Answer::Done(true)));
                 own.insert(lock, (uuid.to_owned(), number));
             } else {
-                harness::pause();
+                harness::poll_delay();
             }
             continue;
         };
@@ -390,7 +390,7 @@ pub fn locker(endpoint: &Endpoint, world: &World, id: usize, seed: u64) -> Vec<(
             own.remove(&lock);
         }
         if answer.is_none() || answer == Some(locks::Answer::Refused) {
-            harness::pause();
+            harness::poll_delay();
         }
         note(start, call, answer);
     }
@@ -432,7 +432,7 @@ pub fn watcher(endpoint: &Endpoint, world: &World, path: &str, last: &Last) -> V
         let answer = match result {
             Ok(answer) if matches!(answer.code, 200 | 404) => answer,
             _ => {
-                harness::pause();
+                harness::poll_delay();
                 continue;
             }
         };
@@ -442,7 +442,7 @@ pub fn watcher(endpoint: &Endpoint, world: &World, path: &str, last: &Last) -> V
         let value = shown(&answer.json());
         let index = answer.number("x-consul-index");
         if view {
-            harness::pause();
+            harness::poll_delay();
             if responses.last().is_some_and(|last| (last.server, last.index, &last.value) == (server, index, &value)) {
                 continue;
             }

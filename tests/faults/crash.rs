@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use causeway_testkit::harness::{self, SOON, wait};
+use causeway_testkit::harness::{self, TEST_TIMEOUT, wait};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
@@ -41,7 +41,7 @@ fn writer(endpoint: &Endpoint, name: &str, seed: u64, stop: &AtomicBool, acknowl
         }
         match http.request("PUT", &format!("/v1/kv/{key}"), &value) {
             Ok(answer) if answer.code == 200 => drop(acknowledged.lock().unwrap().insert(key, value)),
-            _ => harness::pause(),
+            _ => harness::poll_delay(),
         }
     }
 }
@@ -74,7 +74,7 @@ pub fn verify(
     acknowledged: &BTreeMap<String, Vec<u8>>,
     after: &str,
 ) {
-    let found = wait("a read of what was written", SOON, || below(datacenter, server, prefix));
+    let found = wait("a read of what was written", TEST_TIMEOUT, || below(datacenter, server, prefix));
     for (key, value) in acknowledged {
         let has = found.get(key);
         assert!(
@@ -142,7 +142,7 @@ fn flip(raft: &Path, rng: &mut StdRng) -> (PathBuf, usize, Vec<u8>) {
 /// Starts a server that may refuse. Returns its log, or `None` if it runs.
 pub fn start(datacenter: &mut Datacenter, i: usize) -> Option<String> {
     datacenter.start(i);
-    let refused = wait("a start, or its refusal", SOON, || {
+    let refused = wait("a start, or its refusal", TEST_TIMEOUT, || {
         let child = datacenter.federation.nodes[i].child.as_mut().unwrap();
         if child.try_wait().unwrap().is_some() {
             return Ok(true);
@@ -192,8 +192,10 @@ pub fn write_for_a_while(
             let name = format!("{name}/{w}");
             scope.spawn(move || writer(&endpoint, &name, seed, stop, acknowledged));
         }
-        wait("a write", SOON, || (!acknowledged.lock().unwrap().is_empty()).then_some(()).ok_or("none".to_owned()));
-        harness::beat(Instant::now() + Duration::from_millis(rng.random_range(0..250)));
+        wait("a write", TEST_TIMEOUT, || {
+            (!acknowledged.lock().unwrap().is_empty()).then_some(()).ok_or("none".to_owned())
+        });
+        harness::pace_until(Instant::now() + Duration::from_millis(rng.random_range(0..250)));
         then();
     });
     std::mem::take(&mut *acknowledged.lock().unwrap())
@@ -208,7 +210,7 @@ pub fn prepare(name: &str, servers: usize) -> Datacenter {
         datacenter.turn(i, Knob::Slow, 2000);
         datacenter.start(i);
     }
-    datacenter.settle(SOON);
+    datacenter.settle(TEST_TIMEOUT);
     datacenter
 }
 
@@ -261,7 +263,7 @@ fn crash_alone() {
         });
         if full {
             // The server cannot trust its disk any more and exits with the reason.
-            wait("a server without a disk to end", SOON, || {
+            wait("a server without a disk to end", TEST_TIMEOUT, || {
                 let child = datacenter.federation.nodes[0].child.as_mut().unwrap();
                 child.try_wait().unwrap().ok_or_else(|| "it runs".to_owned())
             });
@@ -322,7 +324,7 @@ fn crash_of_three() {
     let mut retained = BTreeMap::new();
     for round in 0..rounds {
         let name = format!("c{round}");
-        let leader = wait("a leader", SOON, || datacenter.leader().ok_or("none".to_owned()));
+        let leader = wait("a leader", TEST_TIMEOUT, || datacenter.leader().ok_or("none".to_owned()));
         let other = (leader + rng.random_range(1..3)) % 3;
         let (what, victims) = match round % 10 {
             0 | 5 => ("all killed", vec![0, 1, 2]),
@@ -344,7 +346,7 @@ fn crash_of_three() {
             if error != 0 {
                 datacenter.turn(leader, Knob::Error, error);
                 // The others continue without it.
-                wait("a write without the leader's disk", SOON, || {
+                wait("a write without the leader's disk", TEST_TIMEOUT, || {
                     let answer = datacenter.request(other, "PUT", &format!("/v1/kv/{name}/on"), b"on")?;
                     if answer.code == 200 { Ok(()) } else { Err(answer.text()) }
                 });
@@ -371,7 +373,7 @@ fn crash_of_three() {
                 panic!("round {round}, {what}: {} does not start again: {refusal}", datacenter.node(i).name);
             }
         }
-        datacenter.settle(SOON);
+        datacenter.settle(TEST_TIMEOUT);
         if gone {
             taken_in_anew(&datacenter, victims[0], round);
         }
@@ -389,11 +391,11 @@ fn crash_of_three() {
 /// Waits until a server that lost its log has caught up and is one of three voters, with its new identity only.
 fn taken_in_anew(datacenter: &Datacenter, i: usize, round: usize) {
     let key = format!("anew/{round}");
-    wait("a write", SOON, || {
+    wait("a write", TEST_TIMEOUT, || {
         let answer = datacenter.ask_within(i, Duration::from_secs(10), "PUT", &format!("/v1/kv/{key}"), b"x")?;
         if answer.code == 200 { Ok(()) } else { Err(answer.text()) }
     });
-    wait("it to have what was written since", SOON, || {
+    wait("it to have what was written since", TEST_TIMEOUT, || {
         let answer = datacenter.request(i, "GET", &format!("/v1/kv/{key}?stale"), b"")?;
         if answer.code == 200 { Ok(()) } else { Err(answer.text()) }
     });

@@ -4,7 +4,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use causeway_testkit::harness::{SOON, wait};
+use causeway_testkit::harness::{TEST_TIMEOUT, wait};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 
@@ -69,13 +69,13 @@ fn file_contents(raft: &Path) -> Vec<(PathBuf, Vec<u8>)> {
 fn damage_is_named() {
     let mut rng = StdRng::seed_from_u64(1);
     let mut datacenter = prepare("damage", 3);
-    let leader = wait("a leader", SOON, || datacenter.leader().ok_or("none".to_owned()));
+    let leader = wait("a leader", TEST_TIMEOUT, || datacenter.leader().ok_or("none".to_owned()));
     let victim = (leader + 1) % 3;
     let raft = datacenter.node(victim).dir.join("data/raft");
 
     // Two snapshots, and a log that starts after the first of them.
     let mut rounds = 0;
-    wait("two snapshots", SOON, || {
+    wait("two snapshots", TEST_TIMEOUT, || {
         rounds += 1;
         write_for_a_while(&datacenter, &format!("d{rounds}"), &mut rng, || {});
         let found = snapshots(&raft).len();
@@ -84,8 +84,8 @@ fn damage_is_named() {
 
     let acknowledged = write_for_a_while(&datacenter, "last", &mut rng, || {});
     // A follower that lags would be killed in the middle of a write, and damage to a torn write is no reason to refuse.
-    wait("the follower to have all writes", SOON, || {
-        let answer = datacenter.ask_within(victim, SOON, "GET", "/v1/kv/last/?keys&stale", b"")?;
+    wait("the follower to have all writes", TEST_TIMEOUT, || {
+        let answer = datacenter.ask_within(victim, TEST_TIMEOUT, "GET", "/v1/kv/last/?keys&stale", b"")?;
         let keys = answer.text();
         let lacking = acknowledged.keys().filter(|key| !keys.contains(&format!("\"{key}\""))).count();
         if lacking == 0 { Ok(()) } else { Err(format!("{lacking} are not among {keys}")) }
@@ -110,6 +110,6 @@ fn damage_is_named() {
     if let Some(refusal) = start(&mut datacenter, victim) {
         panic!("it does not start on what it had: {refusal}");
     }
-    datacenter.settle(SOON);
+    datacenter.settle(TEST_TIMEOUT);
     verify(&datacenter, victim, "last/", &acknowledged, "all that damage");
 }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use causeway_testkit::harness::{self, Federation, Node, Part, wait};
+use causeway_testkit::harness::{self, Federation, Node, NodeKind, wait};
 use causeway_testkit::lab::{self, Space};
 use serde_json::{Value, json};
 
@@ -110,10 +110,10 @@ impl Datacenter {
     /// Prepares this many servers without starting them.
     pub fn prepare(name: &str, servers: usize, more: &Value) -> Self {
         let mut federation = Federation::prepare(name, 1, servers);
-        federation.nodes.retain(|n| n.part == Part::Server);
+        federation.nodes.retain(|n| n.role == NodeKind::Server);
         let shim = shim(&federation.dir.0).unwrap();
         // In its own namespace, a dead server's ports cannot be taken.
-        let net = lab::lacking().is_none().then(|| Net::new(name, servers));
+        let net = lab::unavailable_reason().is_none().then(|| Net::new(name, servers));
         let incarnations = Arc::new((0..servers).map(|_| AtomicUsize::new(0)).collect());
         let datacenter = Self { federation, net, incarnations };
         let serfs: Vec<String> = datacenter

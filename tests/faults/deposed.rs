@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use causeway_testkit::harness::{self, SOON, beat, wait};
+use causeway_testkit::harness::{self, TEST_TIMEOUT, pace_until, wait};
 use rand::RngExt as _;
 use serde_json::json;
 
@@ -46,17 +46,17 @@ fn read(endpoint: &Endpoint, mode: &'static str, key: &str, stop: &AtomicBool) -
         {
             all.push(Read { began, mode, value: answer.text() });
         }
-        harness::blink();
+        harness::short_poll_delay();
     }
     all
 }
 
 /// Runs one round. Returns the number of judged reads, and the stale ones.
 fn round(datacenter: &Datacenter, fault: Fault, number: usize) -> (usize, Vec<String>) {
-    let old = datacenter.settle(SOON);
+    let old = datacenter.settle(TEST_TIMEOUT);
     let key = format!("deposed/{number}");
     let path = format!("/v1/kv/{key}");
-    wait("the first write", SOON, || match datacenter.request(old, "PUT", &path, b"old") {
+    wait("the first write", TEST_TIMEOUT, || match datacenter.request(old, "PUT", &path, b"old") {
         Ok(answer) if answer.code == 200 => Ok(()),
         other => Err(format!("{other:?}")),
     });
@@ -82,7 +82,7 @@ fn round(datacenter: &Datacenter, fault: Fault, number: usize) -> (usize, Vec<St
         endpoint.enter();
         let _ = endpoint.client(Duration::from_secs(1)).request("PUT", "/v1/kv/deposed/in-flight", b"x");
     });
-    beat(Instant::now() + Duration::from_millis(3));
+    pace_until(Instant::now() + Duration::from_millis(3));
     match fault {
         Fault::Pause => datacenter.pause(old, true),
         _ => datacenter.part(&[old], true, false),
@@ -90,7 +90,7 @@ fn round(datacenter: &Datacenter, fault: Fault, number: usize) -> (usize, Vec<St
 
     let others: Vec<usize> = (0..datacenter.servers()).filter(|i| *i != old).collect();
     let mut tries = others.iter().cycle();
-    wait("a write by the next leader", SOON, || {
+    wait("a write by the next leader", TEST_TIMEOUT, || {
         let at = *tries.next().ok_or("no other server")?;
         let answer = datacenter.request(at, "PUT", &path, b"new")?;
         if answer.code == 200 { Ok(()) } else { Err(answer.text()) }
@@ -98,13 +98,13 @@ fn round(datacenter: &Datacenter, fault: Fault, number: usize) -> (usize, Vec<St
 
     let acknowledged = Instant::now();
     // TCP retransmits the followers' responses 1.4 s after the first attempt.
-    beat(began + Duration::from_millis(rand::rng().random_range(1250..1420)));
+    pace_until(began + Duration::from_millis(rand::rng().random_range(1250..1420)));
     match fault {
         Fault::Pause => datacenter.pause(old, false),
         Fault::Cut => datacenter.heal(),
         Fault::HearsFirst => {
             datacenter.heal_to(old);
-            beat(Instant::now() + Duration::from_millis(700));
+            pace_until(Instant::now() + Duration::from_millis(700));
             datacenter.heal();
         }
     }
@@ -113,7 +113,7 @@ fn round(datacenter: &Datacenter, fault: Fault, number: usize) -> (usize, Vec<St
     let mut reads: Vec<Read> = MODES
         .into_iter()
         .map(|mode| {
-            wait("an answer of the old leader", SOON, || {
+            wait("an answer of the old leader", TEST_TIMEOUT, || {
                 let began = Instant::now();
                 let answer = datacenter.request(old, "GET", &format!("{path}{mode}"), b"")?;
                 if answer.code == 200 { Ok(Read { began, mode, value: answer.text() }) } else { Err(answer.text()) }

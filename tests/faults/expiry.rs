@@ -6,7 +6,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use causeway_testkit::harness::{self, Federation, Node, SOON, wait};
+use causeway_testkit::harness::{self, Federation, Node, TEST_TIMEOUT, wait};
 use hickory_proto::rr::RecordType;
 
 use crate::datacenter::{Knob, shim};
@@ -61,11 +61,11 @@ fn all_certificates_expire_at_once_and_come_back() {
         let agent = federation.agent(dc);
         agent.put("/v1/kv/own", dc).ok().unwrap();
         agent.put("/v1/agent/service/register", r#"{"Name":"web","Port":80}"#).ok().unwrap();
-        wait("the datacenter's own answers", SOON, || local(&federation, dc));
+        wait("the datacenter's own answers", TEST_TIMEOUT, || local(&federation, dc));
     }
 
     let far = |federation: &Federation| read(federation.agent("dc1"), "/v1/kv/own?raw&dc=dc2", "dc2");
-    wait("the other datacenter's answer", SOON, || far(&federation));
+    wait("the other datacenter's answer", TEST_TIMEOUT, || far(&federation));
     let before = ["dc1", "dc2"].map(|dc| indexes(&federation, dc));
 
     // They expire, and the link breaks, so that it has to be established again. A frozen gateway's links time out within 8 s.
@@ -76,7 +76,7 @@ fn all_certificates_expire_at_once_and_come_back() {
     let mut refused = false;
     let began = Instant::now();
     while began.elapsed() < Duration::from_secs(15) || !refused {
-        assert!(began.elapsed() < SOON, "the link does not break: nothing is tried");
+        assert!(began.elapsed() < TEST_TIMEOUT, "the link does not break: nothing is tried");
         if began.elapsed() > Duration::from_secs(8) && !refused {
             refused = far(&federation).is_err();
             harness::signal(gateway, "CONT");
@@ -85,9 +85,9 @@ fn all_certificates_expire_at_once_and_come_back() {
             rounds += 1;
             local(&federation, dc).unwrap_or_else(|e| panic!("{rounds}: {dc} ceased to answer of itself: {e}"));
         }
-        harness::beat(Instant::now() + Duration::from_millis(100));
+        harness::pace_until(Instant::now() + Duration::from_millis(100));
     }
-    wait("a handshake that is refused", SOON, || {
+    wait("a handshake that is refused", TEST_TIMEOUT, || {
         let refusals = |dc: &str| {
             let page = federation.node(&format!("{dc}-gateway")).get("/v1/agent/metrics?format=prometheus").text();
             page.lines().any(|line| line.starts_with("causeway_gateway_handshakes_refused_total"))
@@ -99,10 +99,10 @@ fn all_certificates_expire_at_once_and_come_back() {
 
     turn_all(&control, 0);
     let began = Instant::now();
-    wait("the link to be up again", SOON, || far(&federation));
+    wait("the link to be up again", TEST_TIMEOUT, || far(&federation));
     println!("{rounds} rounds of local reads with all certificates expired; linked again after {:?}", began.elapsed());
     for dc in ["dc1", "dc2"] {
-        wait("the datacenter's own answers", SOON, || local(&federation, dc));
+        wait("the datacenter's own answers", TEST_TIMEOUT, || local(&federation, dc));
     }
     assert_eq!(["dc1", "dc2"].map(|dc| indexes(&federation, dc)), before, "something was written when all came back");
 }

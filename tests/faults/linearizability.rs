@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use causeway_testkit::harness::{self, SOON, wait};
+use causeway_testkit::harness::{self, TEST_TIMEOUT, wait};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use serde_json::json;
@@ -167,7 +167,7 @@ fn mark(datacenter: &Datacenter, name: &str, within: Duration) -> Option<()> {
             if began.elapsed() > within {
                 return None;
             }
-            harness::pause();
+            harness::poll_delay();
         }
     }
     Some(())
@@ -179,7 +179,7 @@ fn await_mark(datacenter: &Datacenter, watchers: &[(String, Last)], name: &str) 
     let selected = BASE64.encode(&text.as_bytes()[..text.len() / 3 * 3]);
     let mentions = |text: &str| !text.is_empty() && text.split_terminator(';').all(|entry| entry.contains(&selected));
     for (watcher, last) in watchers {
-        wait(&format!("{watcher} to be told of {name}"), SOON, || {
+        wait(&format!("{watcher} to be told of {name}"), TEST_TIMEOUT, || {
             let last = last.lock().unwrap().clone();
             if mentions(&last) {
                 return Ok(());
@@ -190,7 +190,7 @@ fn await_mark(datacenter: &Datacenter, watchers: &[(String, Last)], name: &str) 
                 answer.is_none_or(|answer| mentions(&shown(&answer.json())))
             };
             if !(stands("/v1/kv/watch/?recurse&consistent") && stands("/v1/health/service/watched?consistent")) {
-                mark(datacenter, name, SOON);
+                mark(datacenter, name, TEST_TIMEOUT);
             }
             Err(last)
         });
@@ -217,8 +217,8 @@ pub fn run(servers: usize, length: Duration, seed: u64) {
         datacenter.start(i);
     }
 
-    datacenter.settle(SOON);
-    mark(&datacenter, "m:begin", SOON).expect("a write to each watched key");
+    datacenter.settle(TEST_TIMEOUT);
+    mark(&datacenter, "m:begin", TEST_TIMEOUT).expect("a write to each watched key");
 
     let world = World::new();
     let mut keys = Vec::new();
@@ -258,20 +258,21 @@ pub fn run(servers: usize, length: Duration, seed: u64) {
             }
             let leader = datacenter.leader().unwrap_or(0);
             let fault = turn.swap_remove(rng.random_range(0..turn.len()));
-            harness::beat(Instant::now() + Duration::from_millis(rng.random_range(100..600)));
+            harness::pace_until(Instant::now() + Duration::from_millis(rng.random_range(100..600)));
             println!("{:7.3} round {round}: {fault:?} of {}", world.now() as f64 / 1e9, datacenter.node(leader).name);
             let dead = begin(&mut datacenter, fault, leader, &mut rng, &world, &mut jumps);
             let name = format!("m:{round:06}");
             // A mark during the fault: readers that miss it must receive it afterwards, without another change.
             let timeout = Duration::from_secs(if dead.len() == servers { 0 } else { 5 });
             let marked = mark(&datacenter, &name, timeout).is_some();
-            harness::beat(Instant::now() + Duration::from_millis(rng.random_range(100..1200)));
+            harness::pace_until(Instant::now() + Duration::from_millis(rng.random_range(100..1200)));
             end(&mut datacenter, dead);
             let healed = Instant::now();
-            datacenter.settle(SOON);
+            datacenter.settle(TEST_TIMEOUT);
             let well = healed.elapsed();
             if !marked {
-                mark(&datacenter, &name, SOON).expect("a write to each watched key after everything was put right");
+                mark(&datacenter, &name, TEST_TIMEOUT)
+                    .expect("a write to each watched key after everything was put right");
             }
             await_mark(&datacenter, &lasts, &name);
             let entry = done.entry(fault).or_default();
@@ -293,7 +294,7 @@ pub fn run(servers: usize, length: Duration, seed: u64) {
     // Everything acknowledged is still there.
     read_all(&datacenter, &world, last_reads.into_iter(), &mut keys);
     world.stop.store(true, Ordering::SeqCst);
-    mark(&datacenter, "m:finished", SOON).expect("a last write to each watched key");
+    mark(&datacenter, "m:finished", TEST_TIMEOUT).expect("a last write to each watched key");
     let mut harvest = Harvest {
         keys: keys.into_iter().map(|thread| thread.join().unwrap()).collect(),
         locks: lockers.into_iter().flat_map(|thread| thread.join().unwrap()).collect(),
@@ -334,7 +335,7 @@ fn read_all(
         for (n, pair) in pairs.into_iter().enumerate() {
             for slot in 0..2 {
                 let at = n % readers.len();
-                wait("a last read", SOON, || {
+                wait("a last read", TEST_TIMEOUT, || {
                     readers[at].read(pair, slot, "").0.then_some(()).ok_or("no answer".into())
                 });
             }

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use causeway_testkit::harness::{SOON, blink, wait};
+use causeway_testkit::harness::{TEST_TIMEOUT, short_poll_delay, wait};
 use serde_json::json;
 
 use crate::crash::files;
@@ -18,7 +18,7 @@ fn long_log() {
     let (size, value) = (var("LOG_MB", 2) << 20, vec![7; var("VALUE", 4096)]);
     let mut datacenter = Datacenter::prepare("long-log", 1, &json!({"raft_snapshot_threshold": 1_000_000_000}));
     datacenter.start(0);
-    datacenter.settle(SOON);
+    datacenter.settle(TEST_TIMEOUT);
     let written = AtomicUsize::new(0);
     std::thread::scope(|scope| {
         for _ in 0..WRITERS {
@@ -46,9 +46,9 @@ fn long_log() {
     let took = std::thread::scope(|scope| {
         let first = scope.spawn(|| {
             endpoint.enter();
-            wait("an answer", SOON, || {
+            wait("an answer", TEST_TIMEOUT, || {
                 let answer = endpoint.client(Duration::from_secs(10)).request("GET", "/v1/kv/1?raw", b"");
-                blink();
+                short_poll_delay();
                 if answer.as_ref().is_ok_and(|a| a.code == 200) { Ok(()) } else { Err(format!("{answer:?}")) }
             });
             began.elapsed()

@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use causeway_testkit::harness::{self, SOON, wait};
+use causeway_testkit::harness::{self, TEST_TIMEOUT, wait};
 use serde_json::json;
 
 use crate::datacenter::Datacenter;
 
 fn term(datacenter: &Datacenter, i: usize) -> u64 {
-    wait("the server's term", SOON, || {
+    wait("the server's term", TEST_TIMEOUT, || {
         let all = datacenter.request(i, "GET", "/v1/agent/self", b"")?.json();
         let term = all["Stats"]["raft"]["term"].as_str().and_then(|text| text.parse().ok());
         term.ok_or_else(|| all["Stats"].to_string())
@@ -23,7 +23,7 @@ fn run(length: Duration) {
     let mut datacenter = Datacenter::prepare("halfcut", 3, &json!({"performance": {"raft_multiplier": 3}}));
     (0..3).for_each(|i| datacenter.start(i));
     for deaf in [true, false] {
-        let leader = datacenter.settle(SOON);
+        let leader = datacenter.settle(TEST_TIMEOUT);
         let cut = (0..3).find(|i| *i != leader).expect("a follower");
         let before = term(&datacenter, leader);
 
@@ -36,7 +36,7 @@ fn run(length: Duration) {
                 let stop = Arc::clone(&stop);
                 std::thread::spawn(move || {
                     endpoint.enter();
-                    let mut client = endpoint.client(SOON);
+                    let mut client = endpoint.client(TEST_TIMEOUT);
                     let mut written = 0;
                     let mut failed = Vec::new();
                     let mut longest = Duration::ZERO;
@@ -48,7 +48,7 @@ fn run(length: Duration) {
                             Err(error) => failed.push(format!("{error:?}")),
                         }
                         longest = longest.max(began.elapsed());
-                        harness::beat(began + Duration::from_millis(100));
+                        harness::pace_until(began + Duration::from_millis(100));
                     }
                     (written, failed, longest)
                 })
@@ -62,9 +62,9 @@ fn run(length: Duration) {
             }
         }
         let began = Instant::now();
-        harness::beat(began + length);
+        harness::pace_until(began + length);
         datacenter.heal();
-        datacenter.settle(SOON);
+        datacenter.settle(TEST_TIMEOUT);
         stop.store(true, Ordering::SeqCst);
         let after = term(&datacenter, leader);
         let what = if deaf { "deaf" } else { "mute" };

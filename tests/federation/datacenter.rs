@@ -30,7 +30,7 @@ use std::time::{Duration, Instant};
 use causeway_gateway::federation::join::Refusal;
 use causeway_gossip::Timing;
 use causeway_gossip::machine::Machine;
-use causeway_gossip::retry_join::{JoinSchedule, LONGEST_PAUSE};
+use causeway_gossip::retry_join::{JoinSchedule, MAX_RETRY_DELAY};
 use causeway_gossip::wire::Id;
 use causeway_proto::acl::Token;
 use causeway_proto::command::Command;
@@ -331,7 +331,7 @@ impl Datacenter {
             let gossip = datacenter.gossip(at, &identity, 0);
             let server = (at < SERVER_COUNT).then(|| datacenter.server(&identity, 0, Image::default()));
             let paused = Duration::ZERO;
-            let joins = JoinSchedule::new(LONGEST_PAUSE, 0);
+            let joins = JoinSchedule::new(MAX_RETRY_DELAY, 0);
             datacenter.hosts.push(Host {
                 identity,
                 incarnation: 0,
@@ -473,7 +473,7 @@ impl Datacenter {
     pub(crate) fn contact(&self, at: usize) -> Duration {
         let Some(server) = &self.hosts[at].server else { return Duration::MAX };
         let since = |ms| self.now.saturating_sub(Duration::from_millis(ms)) + MIN_NETWORK_DELAY;
-        server.raft.unheard(self.now).unwrap_or_else(|| server.current.map_or(Duration::MAX, since))
+        server.raft.since_quorum_contact(self.now).unwrap_or_else(|| server.current.map_or(Duration::MAX, since))
     }
 
     /// The newest registration acknowledged before this time.

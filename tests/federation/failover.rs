@@ -78,9 +78,13 @@ impl Failover {
             let rtt =
                 Route::find(self.own, (datacenter, AGENT), datacenters, wan, 0.0).map(|route| 2 * route.delay(wan));
             let rtt_us = rtt.map(|rtt| rtt.as_micros() as u64);
-            failover::Site { datacenter: datacenters[datacenter].name().into(), rtt_us, linked: rtt.is_some() }
+            failover::KnownDatacenter {
+                datacenter: datacenters[datacenter].name().into(),
+                rtt_us,
+                linked: rtt.is_some(),
+            }
         };
-        let known: Vec<failover::Site> = (0..datacenters.len()).map(known).collect();
+        let known: Vec<failover::KnownDatacenter> = (0..datacenters.len()).map(known).collect();
         let number = |name: &str| {
             datacenters.iter().position(|datacenter| datacenter.name() == name).expect("a known datacenter")
         };
@@ -91,13 +95,13 @@ impl Failover {
         };
         let rule = self.definitions.find(SERVICE).expect("the service fails over");
         let others =
-            rule.candidates(&known, datacenters[self.own].name(), |from| self.definitions.takes(from, SERVICE));
+            rule.candidates(&known, datacenters[self.own].name(), |from| self.definitions.is_imported(from, SERVICE));
         let others = others.into_iter().map(|(name, cost, linked)| Candidate {
-            fit: fit(number(&name), linked),
-            site: Some(name),
+            availability: fit(number(&name), linked),
+            datacenter: Some(name),
             cost,
         });
-        let own = Candidate { site: None, fit: fit(self.own, true), cost: 0 };
+        let own = Candidate { datacenter: None, availability: fit(self.own, true), cost: 0 };
         let candidates: Vec<Candidate> = std::iter::once(own).chain(others).collect();
         self.machine.step(start + now, rule.hysteresis, rule.is_measured(), &candidates);
         let chosen = self.machine.current().map_or(self.own, |name| number(name));

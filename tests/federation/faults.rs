@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use causeway_gateway_testkit::world::CLOCKS;
+use causeway_gateway_testkit::world::MAX_CLOCK_ERROR_MS;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -141,7 +141,7 @@ pub(crate) fn plan(seed: u64, time: Duration) -> Vec<Fault> {
             5..8 => FaultKind::Paused(host),
             8 => FaultKind::Replaced(host),
             9 | 10 => FaultKind::Killed(host),
-            11 => FaultKind::Clock(host, rng.random_range(-CLOCKS..CLOCKS)),
+            11 => FaultKind::Clock(host, rng.random_range(-MAX_CLOCK_ERROR_MS..MAX_CLOCK_ERROR_MS)),
             12 | 13 => FaultKind::Unlinked(other, direction),
             14 => [FaultKind::NoUdp(other), FaultKind::Isolated(None), FaultKind::Isolated(Some(gateway))]
                 [rng.random_range(0..3)],

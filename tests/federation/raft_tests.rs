@@ -41,7 +41,7 @@ fn run(seed: u64, flaw: Option<Flaw>) -> (u64, u64) {
     for step in 0..6000_u64 {
         // The server that bootstrapped the cluster may have died before any other heard of it.
         if servers.iter().all(|server| server.members().voters.is_empty()) {
-            servers[0].found(now, (0..3).collect());
+            servers[0].bootstrap(now, (0..3).collect());
         }
         let calm = step > 5000;
         // For two seconds at a time, one server is cut off and receives only delayed messages. No writes are proposed there, nor shortly before.
@@ -62,9 +62,9 @@ fn run(seed: u64, flaw: Option<Flaw>) -> (u64, u64) {
                     pending_reads.insert((at, step), acknowledged);
                 }
             }
-            14 if servers[at].kept() > 20 => {
+            14 if servers[at].log_length() > 20 => {
                 let state = encode(&stores[at]);
-                servers[at].shorten(state);
+                servers[at].compact(state);
             }
             15..18 if count > 3 && step % 1000 < 800 => {
                 for server in servers.iter_mut().filter(|server| server.id() != away) {

@@ -7,7 +7,9 @@ use std::time::{Duration, Instant};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use causeway_agent::views::State;
-use causeway_agent::views::view::{BEHIND, Effect, Machine, SILENCE, ServiceContent, ServiceView, Violation, backoff};
+use causeway_agent::views::view::{
+    Effect, Machine, STALE_THRESHOLD, STREAM_TIMEOUT, ServiceContent, ServiceView, Violation, backoff,
+};
 use causeway_gateway::calls::views::topic::{Next, Position, Topic};
 use causeway_gateway::calls::views::wire::{PREFIX, Splitter, with_complete};
 use causeway_gateway_testkit::world::World;
@@ -177,9 +179,9 @@ impl Subscriber {
                 retry_at: now + HEARTBEAT_INTERVAL,
                 ..Self::new(self.own, self.of)
             };
-        } else if now >= self.last_received + SILENCE {
+        } else if now >= self.last_received + STREAM_TIMEOUT {
             self.fail(now, random);
-        } else if now >= self.last_received + BEHIND && self.view.silent() == Effect::Publish {
+        } else if now >= self.last_received + STALE_THRESHOLD && self.view.silent() == Effect::Publish {
             self.seen = self.view.state();
         }
         self.check_staleness(start + now, now, of);

@@ -3,7 +3,7 @@
 use causeway_proto::acl::item::Item as Of;
 use causeway_proto::acl::{Change, Item, Kind as Table, Ref, Token};
 use causeway_proto::command::command::Command;
-use causeway_server::access::acl::copies::{TokenCopy, changes, given};
+use causeway_server::access::acl::copies::{TokenCopy, changes, copy_for_datacenter};
 use causeway_server::access::acl::{Credential, find};
 use causeway_server::store::State;
 
@@ -65,7 +65,7 @@ pub(crate) fn has_secret(state: &State, number: u64) -> bool {
 /// All tokens as another datacenter receives them, `derived` or not; `is_old`: sent by a server of the first release.
 pub(crate) fn list(state: &State, to: &str, derived: bool, is_old: bool) -> Vec<Token> {
     let tokens = state.acl_tokens().map(|token| Token::clone(token));
-    tokens.map(|token| if is_old { token } else { given(token, to, !derived) }).collect()
+    tokens.map(|token| if is_old { token } else { copy_for_datacenter(token, to, !derived) }).collect()
 }
 
 /// Commands that make this datacenter's copies equal to such a list.

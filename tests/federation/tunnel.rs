@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use causeway_agent::tunnel::flow::{FIRST_WINDOW, Flow};
+use causeway_agent::tunnel::flow::{Flow, INITIAL_WINDOW};
 use causeway_agent::tunnel::frame::{Decoder, Frame};
 use causeway_gateway_testkit::world::World;
 use rand::RngExt;
@@ -17,7 +17,7 @@ use crate::trace::Trace;
 
 /// Most bytes that a program writes: usually, and at times, so that windows fill.
 const MAX_TRANSFER_BYTES: u64 = 1500;
-const MAX_BULK_TRANSFER_BYTES: u64 = 4 * FIRST_WINDOW;
+const MAX_BULK_TRANSFER_BYTES: u64 = 4 * INITIAL_WINDOW;
 /// It takes about this many steps for them.
 const STEPS_PER_TRANSFER: u64 = 20;
 /// A path that passes nothing for this long is given up.
@@ -46,7 +46,7 @@ impl End {
     fn new(datacenter: usize, datacenters: &[Datacenter], rng: &mut StdRng) -> Self {
         let max_length = if rng.random_bool(0.02) { MAX_BULK_TRANSFER_BYTES } else { MAX_TRANSFER_BYTES };
         let incarnation = datacenters[datacenter].incarnation(AGENT);
-        let flow = Flow::new(FIRST_WINDOW);
+        let flow = Flow::new(INITIAL_WINDOW);
         let length = rng.random_range(0..max_length);
         Self {
             datacenter,
@@ -83,7 +83,7 @@ impl End {
         let size = rng
             .random_range(1..=1 + 2 * self.length / STEPS_PER_TRANSFER)
             .min(self.length - self.written)
-            .min(self.flow.room() as u64);
+            .min(self.flow.send_capacity() as u64);
         self.flow.push((self.written..self.written + size).map(pattern).collect());
         self.written += size;
         if self.written == self.length {
@@ -104,7 +104,7 @@ impl End {
 
         self.flow.consume((self.read - before) as usize);
         let mut frames = BytesMut::new();
-        self.flow.fill(&mut frames, usize::MAX, true);
+        self.flow.write_frames(&mut frames, usize::MAX, true);
         frames.freeze()
     }
 }
@@ -186,7 +186,7 @@ impl Tunnel {
             Some(ends) if ends.iter().any(|end| end.flow.is_over()) => {
                 for end in ends.iter_mut().filter(|end| !end.flow.is_over()) {
                     assert!(
-                        end.flow.forgotten(),
+                        end.flow.peer_forgot(),
                         "a connection at dc{} is reset after its regular end",
                         end.datacenter
                     );

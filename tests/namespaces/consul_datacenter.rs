@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use causeway_testkit::harness::{Federation, Node, SOON, wait};
+use causeway_testkit::harness::{Federation, Node, TEST_TIMEOUT, wait};
 use causeway_testkit::lab::{Lab, Space};
 use hickory_proto::rr::RecordType;
 use serde_json::json;
@@ -20,8 +20,8 @@ struct World {
 fn space<'a>(lab: &'a Lab, dc: &str) -> &'a Space {
     match dc {
         "dc1" => &lab.hub,
-        "dc2" => &lab.spokes[0].site,
-        _ => &lab.spokes[1].site,
+        "dc2" => &lab.spokes[0].datacenter,
+        _ => &lab.spokes[1].datacenter,
     }
 }
 
@@ -33,12 +33,12 @@ impl World {
     }
 
     fn put(&self, name: &str, path: &str, body: &str) {
-        wait(&format!("{name} to take {path}"), SOON, || self.at(name, |node| node.put(path, body)).ok());
+        wait(&format!("{name} to take {path}"), TEST_TIMEOUT, || self.at(name, |node| node.put(path, body)).ok());
     }
 
     /// Waits until a node's DNS returns exactly one instance of this service.
     fn finds(&self, from: &str, service: &str) {
-        wait(&format!("{from} to find {service}"), SOON, || {
+        wait(&format!("{from} to find {service}"), TEST_TIMEOUT, || {
             let reply = self.at(from, |node| node.dig(service, RecordType::SRV))?;
             if reply.answers.len() == 1 { Ok(()) } else { Err(format!("{} {:?}", reply.code, reply.answers)) }
         });

@@ -3,7 +3,7 @@
 use std::net::UdpSocket;
 use std::time::Duration;
 
-use causeway_testkit::harness::{Dir, Node, Part, SOON, wait};
+use causeway_testkit::harness::{Dir, Node, NodeKind, TEST_TIMEOUT, wait};
 use causeway_testkit::lab::{Space, cable};
 use hickory_proto::op::{Message, MessageType, OpCode, Query};
 use hickory_proto::rr::{Name, RecordType};
@@ -49,7 +49,7 @@ pub(crate) fn run() {
     container.ip("route add default via fd17::1");
 
     let dir = Dir::new("addresses");
-    let mut node = Node::new("one", "dc1", Part::Server, &dir.0);
+    let mut node = Node::new("one", "dc1", NodeKind::Server, &dir.0);
     node.write_config(&json!({
         "node_name": "one", "data_dir": node.dir.join("data"), "server": true, "bootstrap": true,
         "bind_addr": "10.77.0.1", "addresses": {"dns": "0.0.0.0 ::"},
@@ -59,7 +59,7 @@ pub(crate) fn run() {
     let addresses = ["172.17.0.1", "172.17.0.3", "10.77.0.1", "10.78.0.1", "fd17::1", "fd17::3", "fd78::1"];
 
     // A query that comes before the port is open may get no reply at all: the kernel limits its ICMP errors.
-    wait("an answer at the first address", SOON, || {
+    wait("an answer at the first address", TEST_TIMEOUT, || {
         match container.within(|| query(addresses[0], node.dns, "one.node.consul.", Duration::from_secs(1)))? {
             1 => Ok(()),
             n => Err(format!("{n} answers")),

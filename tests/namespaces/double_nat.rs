@@ -11,7 +11,8 @@ use std::time::{Duration, Instant};
 
 use causeway_testkit::harness::http::Answer;
 use causeway_testkit::harness::{
-    Federation, Node, Part, SOON, causeway, http, is_borrowed, pause, printed, settings_elsewhere, wait,
+    Federation, Node, NodeKind, TEST_TIMEOUT, causeway, http, is_borrowed, poll_delay, printed, read_expanded_config,
+    wait,
 };
 use causeway_testkit::lab::{Lab, Space, enter};
 use hickory_proto::rr::RecordType;
@@ -43,7 +44,7 @@ fn show(what: &str, took: Duration, goal: Duration) {
 fn pass(time: Duration) {
     let end = Instant::now() + time;
     while Instant::now() < end {
-        pause();
+        poll_delay();
     }
 }
 
@@ -86,16 +87,16 @@ impl World {
     fn space(&self, node: &str) -> &Space {
         match &node[..3] {
             "dc1" => &self.lab.hub,
-            "dc2" => &self.lab.spokes[0].site,
-            _ => &self.lab.spokes[1].site,
+            "dc2" => &self.lab.spokes[0].datacenter,
+            _ => &self.lab.spokes[1].datacenter,
         }
     }
 
     fn start(&mut self, node: &str) {
         let space = match &node[..3] {
             "dc1" => &self.lab.hub,
-            "dc2" => &self.lab.spokes[0].site,
-            _ => &self.lab.spokes[1].site,
+            "dc2" => &self.lab.spokes[0].datacenter,
+            _ => &self.lab.spokes[1].datacenter,
         };
         let node = self.federation.node_mut(node);
         space.within(|| node.start());
@@ -111,7 +112,7 @@ impl World {
         let at = self.federation.node(node);
         for key in [SMALL, BIG] {
             let path = format!("/v1/kv/{key}");
-            wait(&format!("{node} to write"), SOON, || {
+            wait(&format!("{node} to write"), TEST_TIMEOUT, || {
                 self.space(node).within(|| at.put(&path, &value(key))).ok().map(|_| ())
             });
         }
@@ -131,7 +132,7 @@ impl World {
     }
 
     fn await_path(&self, dc: &str, other: &str, path: &str) {
-        wait(&format!("{dc} to reach {other} by {path}"), SOON, || match self.path(dc, other)? {
+        wait(&format!("{dc} to reach {other} by {path}"), TEST_TIMEOUT, || match self.path(dc, other)? {
             found if found == path => Ok(()),
             found => Err(found),
         });
@@ -148,8 +149,8 @@ impl World {
                 let datacenters = http::request(port, "GET", "/v1/federation/sites", b"");
                 match path_in(&datacenters, "dc1") {
                     Ok(path) if path == "quic" => return Ok(begun.elapsed()),
-                    other if begun.elapsed() > SOON => return Err(format!("still {other:?}")),
-                    _ => pause(),
+                    other if begun.elapsed() > TEST_TIMEOUT => return Err(format!("still {other:?}")),
+                    _ => poll_delay(),
                 }
             }
         })
@@ -167,11 +168,11 @@ impl World {
     /// Waits until both datacenters read from each other over HTTP and DNS.
     fn await_both_ways(&self, one: &str, other: &str) {
         for (from, to) in [(one, other), (other, one)] {
-            wait(&format!("{from} to read at {to}"), SOON, || self.read(from, to, SMALL));
+            wait(&format!("{from} to read at {to}"), TEST_TIMEOUT, || self.read(from, to, SMALL));
             let queried_node = Self::queried_node(from);
             let at = self.federation.node(&queried_node);
             let name = format!("{to}-server-1.node.{to}.consul.");
-            wait(&format!("{from} to resolve names of {to}"), SOON, || {
+            wait(&format!("{from} to resolve names of {to}"), TEST_TIMEOUT, || {
                 match self.space(&queried_node).within(|| at.dig(&name, RecordType::A))?.answers.len() {
                     1 => Ok(()),
                     n => Err(format!("{n} answers")),
@@ -197,7 +198,7 @@ impl World {
         for (part, written) in [("server-1", "server/server.json"), ("gateway", "gateway.json")] {
             let name = format!("{dc}-{part}");
             let node = self.federation.node(&name);
-            let mut config = settings_elsewhere(&out.join(written));
+            let mut config = read_expanded_config(&out.join(written));
             let own = json!({
                 "node_name": name, "data_dir": node.dir.join("data"), "bind_addr": "127.0.0.1",
                 "client_addr": "127.0.0.1", "retry_join": [format!("127.0.0.1:{serf}")], "leave_on_terminate": false,
@@ -355,7 +356,7 @@ pub(crate) fn run() {
 /// UDP is blocked during a session, TCP takes over. UDP stays blocked.
 fn survives_the_end_of_udp(world: &mut World) {
     for (dc, other) in [("dc1", "dc2"), ("dc2", "dc1")] {
-        wait(&format!("a TCP link of {dc} that stands by"), SOON, || {
+        wait(&format!("a TCP link of {dc} that stands by"), TEST_TIMEOUT, || {
             let shown = world.get(&format!("{dc}-gateway"), "/v1/internal/federation").json()?;
             let mut datacenters = shown["Sites"].as_array().into_iter().flatten();
             let links = datacenters
@@ -418,7 +419,7 @@ fn survives_rebinding(world: &mut World) {
         pass(Duration::from_millis(800));
         let callers = world.lab.callers();
         world.lab.spokes[0].rebind();
-        wait("the hub to hear another port", SOON, || match world.lab.callers() {
+        wait("the hub to hear another port", TEST_TIMEOUT, || match world.lab.callers() {
             now if now > callers => Ok(()),
             now => Err(format!("{now} callers")),
         });
@@ -471,7 +472,7 @@ fn refuses_tokens_and_certificates(world: &mut World) {
     let base = world.federation.node("dc2-gateway").config();
     // `liar` has the certificate of dc2 and claims to be dc4; `stranger` has one of another authority and claims to be dc2.
     for (name, dc) in [("liar", "dc4"), ("stranger", "dc2")] {
-        let mut impostor = Node::new(name, dc, Part::Gateway, &dir);
+        let mut impostor = Node::new(name, dc, NodeKind::Gateway, &dir);
         let mut config = base.clone();
         config["node_name"] = json!(name);
         config["datacenter"] = json!(dc);
@@ -492,9 +493,9 @@ fn refuses_tokens_and_certificates(world: &mut World) {
         }
         impostor.write_config(&config);
         let before = world.refused_handshakes();
-        world.lab.spokes[0].site.within(|| impostor.start());
+        world.lab.spokes[0].datacenter.within(|| impostor.start());
         // The impostor either refuses to start or keeps dialling.
-        wait(&format!("{name} to try"), SOON, || {
+        wait(&format!("{name} to try"), TEST_TIMEOUT, || {
             let over = impostor.child.as_mut().is_some_and(|c| c.try_wait().unwrap().is_some());
             let refused = world.refused_handshakes() - before;
             if over || refused >= 3.0 { Ok(()) } else { Err(format!("{refused} handshakes were refused")) }
@@ -512,10 +513,10 @@ fn refuses_tokens_and_certificates(world: &mut World) {
 fn survives_killed_gateways(world: &mut World) {
     let first = world.federation.node("dc1-gateway");
     let mut config = first.config();
-    let second = Node::new("dc1-second", "dc1", Part::Gateway, &world.federation.dir.0);
+    let second = Node::new("dc1-second", "dc1", NodeKind::Gateway, &world.federation.dir.0);
     second.set_identity(&mut config);
     config["retry_join"] = json!([format!("127.0.0.1:{}", world.federation.node("dc1-server-1").serf)]);
-    config["gateway"] = json!({"listen": Lab::SECOND, "lan_port": second.lan});
+    config["gateway"] = json!({"listen": Lab::SECOND_GATEWAY, "lan_port": second.lan});
     second.write_config(&config);
     world.federation.nodes.push(second);
     world.start("dc1-second");
@@ -524,7 +525,7 @@ fn survives_killed_gateways(world: &mut World) {
     for killed in both {
         // Also wait for the gateway that was killed before, since it has to take over.
         for (gateway, dc) in both.into_iter().flat_map(|gateway| [(gateway, "dc2"), (gateway, "dc3")]) {
-            wait(&format!("{dc} to be linked to {gateway}"), SOON, || {
+            wait(&format!("{dc} to be linked to {gateway}"), TEST_TIMEOUT, || {
                 let linked = world.get(gateway, "/v1/federation/sites");
                 match path_in(&linked, dc)?.as_str() {
                     "quic" | "tcp" => Ok(()),
@@ -558,12 +559,12 @@ fn balance(world: &World, to: &[&str]) {
     let map: Vec<String> = to.iter().enumerate().map(|(n, addr)| format!("{n} : {addr}")).collect();
     let rules = rules.replace(all, &format!("mod {} map {{ {} }}", to.len(), map.join(", ")));
     world.lab.hub.nft(&format!("table ip gateways\ndelete table ip gateways\n{rules}"));
-    world.lab.hub.forget();
+    world.lab.hub.flush_conntrack();
 }
 
 /// Three gateways share one address. Each is linked to, and each in turn is killed and restarted.
 fn shares_one_address(world: &mut World) {
-    let third = Node::new("dc1-third", "dc1", Part::Gateway, &world.federation.dir.0);
+    let third = Node::new("dc1-third", "dc1", NodeKind::Gateway, &world.federation.dir.0);
     let mut config = world.federation.node("dc1-second").config();
     third.set_identity(&mut config);
     config["gateway"]["lan_port"] = json!(third.lan);
@@ -586,7 +587,7 @@ fn shares_one_address(world: &mut World) {
     }
     let linked = |world: &World, name: &str| {
         for dc in ["dc2", "dc3"] {
-            wait(&format!("{dc} to be linked to {name}"), SOON, || {
+            wait(&format!("{dc} to be linked to {name}"), TEST_TIMEOUT, || {
                 match path_in(&world.get(name, "/v1/federation/sites"), dc)?.as_str() {
                     "quic" | "tcp" => Ok(()),
                     path => Err(format!("by {path:?}")),
@@ -601,7 +602,7 @@ fn shares_one_address(world: &mut World) {
 
     for (name, address) in SHARING {
         // TCP connections break when the load balancer loses its state, and are dialled again. Wait until that is over.
-        wait("no new links", SOON, || {
+        wait("no new links", TEST_TIMEOUT, || {
             let before = links(world);
             pass(Duration::from_millis(1500));
             match links(world) - before {
@@ -628,7 +629,7 @@ fn shares_one_address(world: &mut World) {
         world.federation.node_mut(name).kill();
     }
     world.lab.hub.nft("delete table ip gateways");
-    world.lab.hub.forget();
+    world.lab.hub.flush_conntrack();
     let node = world.federation.node("dc1-gateway");
     node.edit_config(|config| config["gateway"]["listen"] = json!(Lab::HUB));
     world.start("dc1-gateway");
@@ -651,7 +652,7 @@ fn passes_a_black_hole(world: &mut World) {
         world.await_path(dc, "dc1", path);
         let mut worst = Duration::ZERO;
         for (from, to) in [("dc1", dc), (dc, "dc1")] {
-            wait("an answer", SOON, || world.read(from, to, SMALL));
+            wait("an answer", TEST_TIMEOUT, || world.read(from, to, SMALL));
             for n in 0..5 {
                 let start = Instant::now();
                 let outcome = world.read(from, to, BIG);
@@ -667,7 +668,7 @@ fn passes_a_black_hole(world: &mut World) {
 /// Control: a plain TCP connection stalls in the black hole.
 fn nothing_large_passes(world: &World) {
     let listener = world.lab.inet.within(|| TcpListener::bind("203.0.1.1:443")).unwrap();
-    let near = world.lab.spokes[0].site.within(|| TcpStream::connect("203.0.1.1:443")).unwrap();
+    let near = world.lab.spokes[0].datacenter.within(|| TcpStream::connect("203.0.1.1:443")).unwrap();
     let (mut far, _) = listener.accept().unwrap();
     far.write_all(&[b'.'; 10_000]).unwrap();
     near.set_read_timeout(Some(Duration::from_secs(1))).unwrap();
@@ -681,16 +682,12 @@ fn counts_what_it_says(world: &World) {
         space.within(|| UdpSocket::bind("0.0.0.0:0").unwrap().send_to(b"?", "198.51.100.2:8300")).unwrap();
     };
     let spoke = &world.lab.spokes[0];
-    stray(&spoke.site);
-    wait(
-        "the firewall to count",
-        SOON,
-        || {
-            if spoke.refused() == 1 { Ok(()) } else { Err(spoke.refused().to_string()) }
-        },
-    );
+    stray(&spoke.datacenter);
+    wait("the firewall to count", TEST_TIMEOUT, || {
+        if spoke.refused() == 1 { Ok(()) } else { Err(spoke.refused().to_string()) }
+    });
     stray(&world.lab.inet);
-    wait("the hub to count", SOON, || match world.lab.hub.counted("other") {
+    wait("the hub to count", TEST_TIMEOUT, || match world.lab.hub.counted("other") {
         1 => Ok(()),
         n => Err(n.to_string()),
     });

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use causeway_testkit::harness::{Federation, SOON, pause, wait};
+use causeway_testkit::harness::{Federation, TEST_TIMEOUT, poll_delay, wait};
 use causeway_testkit::lab::{Lab, Space};
 use hickory_proto::rr::{RData, RecordType};
 use serde_json::json;
@@ -47,7 +47,7 @@ struct Program {
 impl Program {
     fn connect(space: &Space, at: SocketAddr) -> Self {
         let stream = space.within(|| TcpStream::connect(at)).unwrap();
-        stream.set_read_timeout(Some(SOON)).unwrap();
+        stream.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
         Self { stream, requests: 0 }
     }
 
@@ -72,7 +72,7 @@ pub(crate) fn run() {
     federation.configure(|_| json!({"exports": [{"to": "*", "services": ["db"], "operations": ["connect"]}]}));
     let hub = &lab.hub;
     let spoke = &lab.spokes[0];
-    for (name, space) in [("dc1-server-1", hub), ("dc2-server-1", &spoke.site)] {
+    for (name, space) in [("dc1-server-1", hub), ("dc2-server-1", &spoke.datacenter)] {
         let node = federation.node_mut(name);
         space.within(|| node.start());
     }
@@ -82,23 +82,23 @@ pub(crate) fn run() {
     let far = federation.node("dc1-server-1");
     let near = federation.node("dc2-server-1");
     let service = json!({"Name": "db", "Address": "127.0.0.1", "Port": 5432}).to_string();
-    wait("the database to be registered", SOON, || {
+    wait("the database to be registered", TEST_TIMEOUT, || {
         hub.within(|| far.put("/v1/agent/service/register", &service)).ok().map(drop)
     });
 
-    let at = wait("its virtual address", SOON, || {
-        match spoke.site.within(|| near.dig("db.service.dc1.consul.", RecordType::A))?.answers.as_slice() {
+    let at = wait("its virtual address", TEST_TIMEOUT, || {
+        match spoke.datacenter.within(|| near.dig("db.service.dc1.consul.", RecordType::A))?.answers.as_slice() {
             [RData::A(a)] if a.0.octets()[1] >= 64 => Ok(SocketAddr::from((a.0, 5432))),
             other => Err(format!("{other:?}")),
         }
     });
 
-    let mut idle = Program::connect(&spoke.site, at);
+    let mut idle = Program::connect(&spoke.datacenter, at);
     idle.request();
     let stop = Arc::new(AtomicBool::new(false));
     let answered = Arc::new(AtomicU64::new(0));
     let busy = {
-        let mut program = Program::connect(&spoke.site, at);
+        let mut program = Program::connect(&spoke.datacenter, at);
         let stop = stop.clone();
         let answered = answered.clone();
         std::thread::spawn(move || {
@@ -110,7 +110,7 @@ pub(crate) fn run() {
     };
     let goes_on = |what: &str| {
         let before = answered.load(Ordering::SeqCst);
-        wait(&format!("answers {what}"), SOON, || match answered.load(Ordering::SeqCst) - before {
+        wait(&format!("answers {what}"), TEST_TIMEOUT, || match answered.load(Ordering::SeqCst) - before {
             n if n >= REQUESTS_BETWEEN_FAULTS || busy.is_finished() => Ok(()),
             n => Err(format!("{n} of {REQUESTS_BETWEEN_FAULTS}")),
         });
@@ -128,7 +128,7 @@ pub(crate) fn run() {
     let cut = Instant::now();
     while cut.elapsed() < OUTAGE_DURATION {
         assert!(!busy.is_finished(), "the connection ended {:?} after the cut", cut.elapsed());
-        pause();
+        poll_delay();
     }
 
     spoke.blackout(false);

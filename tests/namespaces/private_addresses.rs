@@ -4,7 +4,7 @@
 use std::process::Command;
 use std::time::Duration;
 
-use causeway_testkit::harness::{Federation, SOON, causeway, wait};
+use causeway_testkit::harness::{Federation, TEST_TIMEOUT, causeway, wait};
 use causeway_testkit::lab::{Pair, Space, cable};
 use serde_json::{Value, json};
 
@@ -17,12 +17,12 @@ pub(crate) fn run() {
         "dc2-gateway" => json!({"gateway": {"listen": "none", "lan_port": node.lan, "peers": [at]}}),
         _ => json!({}),
     });
-    for (space, name) in pair.sites.iter().zip(["dc1-gateway", "dc2-gateway"]) {
+    for (space, name) in pair.datacenters.iter().zip(["dc1-gateway", "dc2-gateway"]) {
         space.within(|| federation.node_mut(name).start());
     }
     let gateway = federation.node("dc2-gateway");
-    wait("dc2 to know where dc1 says it is", SOON, || {
-        let datacenters = pair.sites[1].within(|| gateway.get("/v1/federation/sites")).json()?;
+    wait("dc2 to know where dc1 says it is", TEST_TIMEOUT, || {
+        let datacenters = pair.datacenters[1].within(|| gateway.get("/v1/federation/sites")).json()?;
         let dc1 = datacenters.as_array().into_iter().flatten().find(|datacenter| datacenter["Datacenter"] == "dc1");
         let is_reported = |datacenter: &&Value| {
             datacenter["State"] == "linked" && datacenter["Gateways"].to_string().contains("10.1.0.2")
@@ -32,7 +32,7 @@ pub(crate) fn run() {
 
     let mut doctor = Command::new(causeway());
     doctor.args(["federation", "doctor", "dc1"]).arg(format!("-http-addr=127.0.0.1:{}", gateway.http));
-    let out = pair.sites[1].within(|| doctor.output()).unwrap();
+    let out = pair.datacenters[1].within(|| doctor.output()).unwrap();
     let text = String::from_utf8_lossy(&out.stdout);
     assert_eq!(out.status.code(), Some(2), "{text}");
     assert!(
@@ -65,7 +65,7 @@ pub(crate) fn run_unneeded() {
 
     // dc2 reaches dc3 through dc1.
     for (datacenter, node) in datacenters.iter().zip(&federation.nodes).take(2) {
-        wait(&format!("the doctor to find no fault in {}", node.dc), SOON, || {
+        wait(&format!("the doctor to find no fault in {}", node.dc), TEST_TIMEOUT, || {
             let mut doctor = Command::new(causeway());
             doctor.args(["federation", "doctor"]).arg(format!("-http-addr=127.0.0.1:{}", node.http));
             let out = datacenter.within(|| doctor.output()).unwrap();

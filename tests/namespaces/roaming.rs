@@ -1,7 +1,7 @@
 //! Address changes in a closed network: machines with one address each, no default route and no `advertise_addr`. An address is replaced
 //! while the agent runs, a machine is rebuilt with another address under the same name, and one has only IPv6.
 
-use causeway_testkit::harness::{Dir, Node, Part, SOON, wait};
+use causeway_testkit::harness::{Dir, Node, NodeKind, TEST_TIMEOUT, wait};
 use causeway_testkit::lab::{Space, cable};
 use hickory_proto::rr::{RData, RecordType};
 use serde_json::{Value, json};
@@ -17,7 +17,7 @@ struct Machine {
 impl Machine {
     /// Starts an agent that has a name and members to join, but no address of its own in its configuration.
     fn start(name: &str, dir: &Dir, space: Space, more: &Value) -> Self {
-        let mut node = Node::new(&space.name, "dc1", Part::Agent, &dir.0);
+        let mut node = Node::new(&space.name, "dc1", NodeKind::Agent, &dir.0);
         node.name = name.to_owned();
         let mut config = json!({
             "node_name": name, "data_dir": node.dir.join("data"),
@@ -35,7 +35,7 @@ impl Machine {
 
     /// Waits until the catalog has this address for the node.
     fn finds(&self, name: &str, address: &str) {
-        wait(&format!("{name} to be at {address}"), SOON, || {
+        wait(&format!("{name} to be at {address}"), TEST_TIMEOUT, || {
             let nodes = self.get("/v1/catalog/nodes")?;
             let found = nodes.as_array().into_iter().flatten().find(|n| n["Node"] == name);
             match found.and_then(|n| n["Address"].as_str()) {
@@ -47,7 +47,7 @@ impl Machine {
 
     /// Waits until DNS returns exactly these addresses for a service.
     fn resolves(&self, service: &str, addresses: &[&str]) {
-        wait(&format!("{service} to be at {addresses:?}"), SOON, || {
+        wait(&format!("{service} to be at {addresses:?}"), TEST_TIMEOUT, || {
             let name = format!("{service}.service.consul");
             let reply = self.space.within(|| self.node.dig(&name, RecordType::A))?;
             let found = reply.answers.iter().filter_map(|record| match record {
@@ -61,7 +61,7 @@ impl Machine {
 
     fn register(&self, service: &str) {
         let body = json!({"Name": service, "Port": 80}).to_string();
-        wait("the agent to take a service", SOON, || {
+        wait("the agent to take a service", TEST_TIMEOUT, || {
             self.space.within(|| self.node.put("/v1/agent/service/register", &body)).ok().map(|_| ())
         });
     }

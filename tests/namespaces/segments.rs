@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use causeway_testkit::harness::{Federation, Node, Part, SOON, beat, wait};
+use causeway_testkit::harness::{Federation, Node, NodeKind, TEST_TIMEOUT, pace_until, wait};
 use causeway_testkit::lab::{Space, cable};
 use serde_json::{Value, json};
 
@@ -41,7 +41,7 @@ impl Datacenter {
         let mut federation = Federation::prepare("segments", 1, 1);
         let pattern = federation.agent("dc1").config();
         for n in 2..=AGENTS {
-            let node = Node::new(&format!("agent-{n}"), "dc1", Part::Agent, &federation.dir.0);
+            let node = Node::new(&format!("agent-{n}"), "dc1", NodeKind::Agent, &federation.dir.0);
             let mut config = pattern.clone();
             node.set_identity(&mut config);
             node.write_config(&config);
@@ -112,9 +112,9 @@ impl Datacenter {
 
 pub(crate) fn run() {
     let mut datacenter = Datacenter::new();
-    datacenter.await_all_alive(SOON);
+    datacenter.await_all_alive(TEST_TIMEOUT);
     // Enough updates to fill gossip packets.
-    datacenter.fire_events("small", 60, SOON);
+    datacenter.fire_events("small", 60, TEST_TIMEOUT);
     assert_eq!(datacenter.router.counted("large"), 0, "datagrams that a path of 1280 bytes does not carry");
 
     datacenter.router.nft("insert rule ip fw forward ip protocol udp drop");
@@ -124,17 +124,17 @@ pub(crate) fn run() {
             let members = datacenter.members(n).unwrap();
             assert!(members.iter().all(|(_, status)| *status == 1), "after {:?}: {members:?}", blocked.elapsed());
         }
-        beat(Instant::now() + Duration::from_millis(250));
+        pace_until(Instant::now() + Duration::from_millis(250));
     }
 
-    datacenter.fire_events("by-tcp", 1, SOON);
+    datacenter.fire_events("by-tcp", 1, TEST_TIMEOUT);
     // A node's failure in one segment is detected in the other, and so is its return.
     let last = datacenter.federation.nodes.len() - 1;
     let name = datacenter.federation.nodes[last].name.clone();
     datacenter.federation.nodes[last].kill();
     let killed = Instant::now();
     for n in datacenter.running() {
-        wait(&format!("node {n} to know of the death"), SOON, || {
+        wait(&format!("node {n} to know of the death"), TEST_TIMEOUT, || {
             let members = datacenter.members(n)?;
             if members.contains(&(name.clone(), 4)) { Ok(()) } else { Err(format!("{members:?}")) }
         });
@@ -142,5 +142,5 @@ pub(crate) fn run() {
 
     println!("no UDP between the halls: a death is known in both after {:?}", killed.elapsed());
     datacenter.start(last);
-    datacenter.await_all_alive(SOON);
+    datacenter.await_all_alive(TEST_TIMEOUT);
 }

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-use causeway_testkit::harness::{SOON, free_port, http, wait};
+use causeway_testkit::harness::{TEST_TIMEOUT, free_port, http, wait};
 use serde_json::{Value, json};
 
 /// What chromedriver calls an element.
@@ -40,9 +40,10 @@ impl Browser {
         ];
         let capabilities = json!({"capabilities": {"alwaysMatch": {
             "browserName": "chrome", "goog:chromeOptions": {"args": args}, "goog:loggingPrefs": {"browser": "ALL"},
-            "timeouts": {"script": SOON.as_millis(), "pageLoad": SOON.as_millis()},
+            "timeouts": {"script": TEST_TIMEOUT.as_millis(), "pageLoad": TEST_TIMEOUT.as_millis()},
         }}});
-        let session = wait("a session of the browser", SOON, || browser.request("POST", "/session", &capabilities));
+        let session =
+            wait("a session of the browser", TEST_TIMEOUT, || browser.request("POST", "/session", &capabilities));
         browser.session = format!("/session/{}", session["sessionId"].as_str().unwrap());
         browser
     }
@@ -70,9 +71,11 @@ impl Browser {
 
     /// Waits until an expression is true, and says what the page showed if it never is.
     pub fn see(&self, expression: &str) {
-        wait(expression, SOON, || match self.run(&format!("return !!({expression}) || document.body.innerText")) {
-            Value::Bool(true) => Ok(()),
-            text => Err(text.as_str().unwrap_or_default().to_owned()),
+        wait(expression, TEST_TIMEOUT, || {
+            match self.run(&format!("return !!({expression}) || document.body.innerText")) {
+                Value::Bool(true) => Ok(()),
+                text => Err(text.as_str().unwrap_or_default().to_owned()),
+            }
         });
     }
 

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use causeway_testkit::harness::{Federation, Node, SOON, wait};
+use causeway_testkit::harness::{Federation, Node, TEST_TIMEOUT, wait};
 use serde_json::{Value, json};
 
 use super::browser::Browser;
@@ -176,7 +176,7 @@ fn folders_are_moved_and_brought_back(browser: &Browser, agent: &Node, dir: &Pat
     browser.devtools("Browser.setDownloadBehavior", &json!({"behavior": "allow", "downloadPath": dir}));
     browser.press("Export");
     let file = dir.join("moved-keys.json");
-    wait("the file of the folder", SOON, || match std::fs::read_to_string(&file) {
+    wait("the file of the folder", TEST_TIMEOUT, || match std::fs::read_to_string(&file) {
         Ok(text) if text.ends_with("]\n") => Ok(()),
         other => Err(format!("{other:?}")),
     });
@@ -218,7 +218,7 @@ fn datacenters_are_added_and_removed(browser: &Browser, federation: &Federation)
     browser.read("Only this gateway, dc2-gateway, refuses dc1 now");
     assert_eq!((known(one), known(two)), (2, 1));
     assert_eq!(two.put("/v1/federation/readmit/dc1?old-certificates", "").code, 200);
-    wait("both to be linked again", SOON, || {
+    wait("both to be linked again", TEST_TIMEOUT, || {
         let datacenters = list(one, "/v1/federation/sites");
         let linked = datacenters.iter().filter(|datacenter| datacenter["State"] == "linked").count();
         if linked == 2 && known(two) == 2 { Ok(()) } else { Err(json!(datacenters).to_string()) }

@@ -6,7 +6,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::LazyLock;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
-use causeway_testkit::harness::{Dir, Federation, Node, Part, SOON, wait};
+use causeway_testkit::harness::{Dir, Federation, Node, NodeKind, TEST_TIMEOUT, wait};
 use serde_json::{Value, json};
 
 use super::browser::Browser;
@@ -83,7 +83,7 @@ impl Browsers {
         let args = [script, &format!("http://127.0.0.1:{}", agent.http), &SIZE.pages.to_string(), &wants.to_string()];
         let child = Command::new("node").args(args).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
         let mut browsers = Self(child.expect("this test needs Node: apt-get install nodejs"));
-        wait("all pages to be answered", SOON, || {
+        wait("all pages to be answered", TEST_TIMEOUT, || {
             let come = browsers.come();
             if come["known"] == SIZE.pages { Ok(()) } else { Err(come.to_string()) }
         });
@@ -149,7 +149,7 @@ fn change_another(agent: &Node, n: usize) {
     let status = ["warning", "passing"][n % 2];
     let update = json!({"Status": status, "Output": mark}).to_string();
     assert_eq!(agent.put("/v1/agent/check/update/other", &update).code, 200);
-    wait(&mark, SOON, || {
+    wait(&mark, TEST_TIMEOUT, || {
         let text = agent.get("/v1/health/checks/other").text();
         if text.contains(&mark) { Ok(()) } else { Err(text) }
     });
@@ -220,7 +220,7 @@ fn paints(browser: &Browser, address: &str, shown: &str) -> String {
 fn consuls(binary: &str) -> (String, f64) {
     let browser = &Browser::start();
     let dir = Dir::new("ui-consul");
-    let mut node = Node::new("dc1-server-1", "dc1", Part::Server, &dir.0);
+    let mut node = Node::new("dc1-server-1", "dc1", NodeKind::Server, &dir.0);
     let ports =
         json!({"http": node.http, "dns": node.dns, "serf_lan": node.serf, "serf_wan": node.wan, "server": node.rpc});
     node.write_config(&json!({
@@ -228,7 +228,7 @@ fn consuls(binary: &str) -> (String, f64) {
         "bootstrap_expect": 1, "ui": true, "ports": ports,
     }));
     node.start_consul(binary, "err");
-    wait("a leader of Consul", SOON, || node.put("/v1/kv/a", "b").ok());
+    wait("a leader of Consul", TEST_TIMEOUT, || node.put("/v1/kv/a", "b").ok());
     fill(&node);
     let painted = paints(browser, &address(&node, "dc1/kv"), "Key/Value");
     browser.devtools("Performance.enable", &json!({"timeDomain": "threadTicks"}));
@@ -246,7 +246,7 @@ fn figures_of_a_large_catalog() {
     let federation = Federation::start_quietly("ui-figures", 1, 1);
     let agent = federation.agent("dc1");
     fill(federation.node("dc1-server-1"));
-    wait("all services at the agent", SOON, || {
+    wait("all services at the agent", TEST_TIMEOUT, || {
         let count = agent.get("/v1/internal/ui/services").json()?.as_array().map_or(0, Vec::len);
         if count > SIZE.services { Ok(()) } else { Err(count.to_string()) }
     });
@@ -330,7 +330,9 @@ fn figures_of_broken_links() {
     let services = address(federation.agent("dc2"), "dc1/services");
     browser.go(&now);
     browser.see(&reached("quic"));
-    wait("a TCP link that stands by", SOON, || if wan.tcp_connections() > 0 { Ok(()) } else { Err("none".into()) });
+    wait("a TCP link that stands by", TEST_TIMEOUT, || {
+        if wan.tcp_connections() > 0 { Ok(()) } else { Err("none".into()) }
+    });
     let blocked = shows(&browser, &reached("tcp"), || wan.block_udp(true));
     let mut table = vec![("UDP blocked, ms until the map says so", blocked)];
     table.push(("allowed again", shows(&browser, &reached("quic"), || wan.block_udp(false))));

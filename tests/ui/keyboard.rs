@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::fs;
 
-use causeway_testkit::harness::{Node, SOON, wait};
+use causeway_testkit::harness::{Node, TEST_TIMEOUT, wait};
 use serde_json::{Value, json};
 
 use super::browser::Browser;
@@ -16,7 +16,7 @@ pub fn tab_reaches_everything(browser: &Browser, agent: &Node) {
         browser.read(shown);
         browser.run("window.reached = new Set(); addEventListener('focusin', event => reached.add(event.target))");
         // Something may be drawn meanwhile, behind what has the focus.
-        wait(&format!("Tab to reach everything on /ui/{path}"), SOON, || {
+        wait(&format!("Tab to reach everything on /ui/{path}"), TEST_TIMEOUT, || {
             let count = browser.run(&format!("return {all}.length")).as_u64().unwrap();
             browser.keys(&TAB.to_string().repeat(usize::try_from(count).unwrap() + 2));
             match browser.run(&format!("return {all}.filter(e => !reached.has(e)).map(e => e.outerHTML)")) {
@@ -66,7 +66,7 @@ pub fn names_and_roles_are_kept(browser: &Browser, agent: &Node) {
         let expected = recorded.split("== ").find_map(|page| page.strip_prefix(&head));
         let mut last = String::new();
         // Some parts come later than others.
-        let found = wait(&format!("the outline of /ui/{path}"), SOON, || {
+        let found = wait(&format!("the outline of /ui/{path}"), TEST_TIMEOUT, || {
             let before = std::mem::replace(&mut last, outline(browser));
             let settled = if record { last == before } else { Some(last.as_str()) == expected };
             if settled { Ok(last.clone()) } else { Err(last.clone()) }

@@ -13,7 +13,7 @@ use std::net::SocketAddr;
 use std::process::Command;
 
 use browser::Browser;
-use causeway_testkit::harness::{Federation, Node, SOON, http, wait};
+use causeway_testkit::harness::{Federation, Node, TEST_TIMEOUT, http, wait};
 use causeway_testkit::wan::Wan;
 use serde_json::{Value, json};
 
@@ -69,7 +69,7 @@ fn pages_show_a_federation_and_change_it() {
             register(federation.agent(dc), &json!({"ID": "web-1", "Name": "web", "Port": 80, "Tags": ["v1"]}));
         }
         assert_eq!(agent.put("/v1/kv/app/config", "colour = red").code, 200);
-        wait("both instances of web", SOON, || {
+        wait("both instances of web", TEST_TIMEOUT, || {
             let found = |dc| agent.get(&format!("/v1/health/service/web?dc={dc}")).json().map(|all| all[0].is_object());
             if found("dc1")? && found("dc2")? { Ok(()) } else { Err("not both".into()) }
         });
@@ -291,7 +291,7 @@ fn texts_stay_texts(browser: &Browser, agent: &Node) {
     let node = json!({"Node": format!("n{mark}"), "Address": "192.0.2.1", "NodeMeta": {"rack": script}});
     assert_eq!(agent.put("/v1/catalog/register", &node.to_string()).code, 200);
     let session = json!({"Name": format!("s{mark}")}).to_string();
-    wait("a session", SOON, || agent.put("/v1/session/create", &session).ok());
+    wait("a session", TEST_TIMEOUT, || agent.put("/v1/session/create", &session).ok());
 
     browser.complaints();
     for (path, shown) in [
@@ -371,7 +371,7 @@ fn a_service_says_who_reads_it_and_who_answers_for_it() {
         register(agent, &json!({"ID": "web-1", "Name": "web", "Port": 80}));
     }
     for dc in ["dc1", "dc2"] {
-        wait(&format!("web of {dc}"), SOON, || {
+        wait(&format!("web of {dc}"), TEST_TIMEOUT, || {
             let all = one.get(&format!("/v1/health/service/web?passing&dc={dc}")).json()?;
             if all[0].is_object() { Ok(()) } else { Err(all.to_string()) }
         });
@@ -379,18 +379,18 @@ fn a_service_says_who_reads_it_and_who_answers_for_it() {
 
     let resolver = json!({"Kind": "service-resolver", "Name": "web", "Failover": {"*": {"Datacenters": ["dc2"]}}});
     assert_eq!(one.put("/v1/config", &resolver.to_string()).code, 200);
-    wait("dc1 among the readers of web in dc2", SOON, || {
+    wait("dc1 among the readers of web in dc2", TEST_TIMEOUT, || {
         let readers = two.get("/v1/internal/readers/web").json()?;
         if readers[0]["Datacenter"] == "dc1" { Ok(()) } else { Err(readers.to_string()) }
     });
-    wait("its own instance, which passes, to answer", SOON, || {
+    wait("its own instance, which passes, to answer", TEST_TIMEOUT, || {
         let found = one.get("/v1/internal/elsewhere").json()?;
         if found == json!([]) { Ok(()) } else { Err(found.to_string()) }
     });
     assert_eq!(one.put("/v1/agent/service/maintenance/web-1?enable=true", "").code, 200);
 
     let expected = json!([{"Service": "web", "Datacenter": "dc2"}]);
-    wait("web to be answered by dc2", SOON, || {
+    wait("web to be answered by dc2", TEST_TIMEOUT, || {
         let found = one.get("/v1/internal/elsewhere").json()?;
         if found == expected { Ok(()) } else { Err(found.to_string()) }
     });
@@ -436,9 +436,9 @@ fn another_web_interface_is_served_and_answered() {
     let agent = federation.agent("dc1");
     register(agent, &json!({"ID": "web-1", "Name": "web", "Port": 80}));
     assert_eq!(agent.put("/v1/kv/app/config", "colour = red").code, 200);
-    wait("a session", SOON, || agent.put("/v1/session/create", r#"{"Name": "holder"}"#).ok());
+    wait("a session", TEST_TIMEOUT, || agent.put("/v1/session/create", r#"{"Name": "holder"}"#).ok());
     for (path, code, shown) in CONSUL_UI_REQUESTS {
-        wait(path, SOON, || {
+        wait(path, TEST_TIMEOUT, || {
             let answer = agent.get(path);
             let found = answer.code == code && (code != 200 || answer.json()?.pointer(shown).is_some());
             if found { Ok(()) } else { Err(format!("{}: {}", answer.code, answer.text())) }
@@ -470,7 +470,7 @@ fn buttons_are_there_for_who_may_use_them() {
         let answer = http::request_with(server.http, "PUT", path, &[("X-Consul-Token", root)], body.as_bytes());
         if answer.code == 200 { Ok(answer) } else { Err(answer.text()) }
     };
-    wait("a leader that writes", SOON, || put("/v1/kv/app/config", "colour = red"));
+    wait("a leader that writes", TEST_TIMEOUT, || put("/v1/kv/app/config", "colour = red"));
 
     let rules = "operator = \"read\" key_prefix \"\" { policy = \"read\" } service_prefix \"\" { policy = \"read\" } \
                  node_prefix \"\" { policy = \"read\" }";
@@ -572,7 +572,9 @@ fn a_link_on_its_fallback_says_why_and_that_is_remembered() {
     let map = address(federation.agent("dc2"), "~datacenters");
     browser.go(&map);
     browser.see(&reached("quic"));
-    wait("a TCP link that stands by", SOON, || if wan.tcp_connections() > 0 { Ok(()) } else { Err("none".into()) });
+    wait("a TCP link that stands by", TEST_TIMEOUT, || {
+        if wan.tcp_connections() > 0 { Ok(()) } else { Err("none".into()) }
+    });
 
     wan.block_udp(true);
     browser.see(&reached("tcp"));
@@ -592,7 +594,7 @@ fn a_link_on_its_fallback_says_why_and_that_is_remembered() {
     browser.see(&reached("quic"));
     browser.see(reason);
     let agent = federation.agent("dc2");
-    wait("the fallback among the changes", SOON, || {
+    wait("the fallback among the changes", TEST_TIMEOUT, || {
         let response = agent.get("/v1/changes?kind=link").json()?;
         let fell = |change: &Value| change["WasPath"] == "quic" && change["Path"] == "tcp" && change["Reason"] != "";
         if response["Changes"].as_array().unwrap().iter().any(fell) { Ok(()) } else { Err(response.to_string()) }

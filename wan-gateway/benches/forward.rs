@@ -97,7 +97,7 @@ impl Gateways {
         let mut datacenters: Vec<(Runtime, Gateway)> = Vec::new();
         for dc in ["dc2", "dc1"] {
             let dialled: Vec<SocketAddr> = datacenters.iter().map(|(_, gateway)| gateway.local_addr()).collect();
-            let plan = federation.site(dc).dials(&dialled);
+            let plan = federation.datacenter(dc).dials(&dialled);
             let servers = Channel::from_fn(|request: Request| async move { Ok(echo(request).await) });
             let members = watch::channel(Members::default()).1;
             let world = Dependencies { material: plan.material, servers, members };
@@ -107,7 +107,7 @@ impl Gateways {
             let gateway = start.await.unwrap().unwrap();
             datacenters.push((runtime, gateway));
         }
-        let mut known = datacenters[1].1.sites();
+        let mut known = datacenters[1].1.statuses();
         known.wait_for(|datacenters| datacenters.iter().any(|s| !s.local && s.path == "quic")).await.unwrap();
         Self { channel: datacenters[1].1.channel(), sites: datacenters }
     }

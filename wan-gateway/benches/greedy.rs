@@ -13,7 +13,7 @@ use std::time::Duration;
 use causeway_gateway_testkit::greedy::{Greedy, LIMITS, LimitTarget, is_counted, limited, metrics};
 use causeway_gateway_testkit::load::{Figures, Load, both, ms};
 use causeway_gateway_testkit::rogue::{Rogue, Silent, eventually};
-use causeway_gateway_testkit::support::{Federation, Plan, Site};
+use causeway_gateway_testkit::support::{Federation, Plan, TestDatacenter};
 use causeway_gateway_testkit::wan::Wan;
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinHandle;
@@ -22,7 +22,7 @@ use tokio::task::JoinHandle;
 const ROUND_TRIP: Duration = Duration::from_millis(10);
 
 /// Measures calls at a steady rate, both ways.
-async fn watched(one: &Site, two: &Site, time: Duration) -> Figures {
+async fn watched(one: &TestDatacenter, two: &TestDatacenter, time: Duration) -> Figures {
     let load = Load::start(both(one, two), ms(5));
     tokio::time::sleep(time).await;
     let figures = load.end().await;
@@ -70,7 +70,7 @@ impl Neighbours {
     async fn at(
         limit: &'static str,
         name: &'static str,
-        gateway: &Site,
+        gateway: &TestDatacenter,
         silent: u16,
         federation: &Arc<Federation>,
         yielding: &Runtime,
@@ -109,7 +109,7 @@ impl Neighbours {
 }
 
 /// Two linked datacenters, with the network between them.
-async fn pair(federation: &Federation, [one, two]: [&'static str; 2]) -> (Site, Site, Wan) {
+async fn pair(federation: &Federation, [one, two]: [&'static str; 2]) -> (TestDatacenter, TestDatacenter, Wan) {
     // As many streams as an idle peer can hold open at a time, and fewer calls and views, so that these limits are reached first.
     let limits = |config: &mut causeway_gateway::Config| {
         config.limits.streams_in = 1024;
@@ -121,10 +121,10 @@ async fn pair(federation: &Federation, [one, two]: [&'static str; 2]) -> (Site, 
     };
     // Only through the emulated network.
     let nowhere = |config: &mut causeway_gateway::Config| config.advertise = vec!["127.0.0.1:1".into()];
-    let second = Plan { wrap: Some(limited), ..federation.site(two) }.with(limits).with(nowhere).start().await;
+    let second = Plan { wrap: Some(limited), ..federation.datacenter(two) }.with(limits).with(nowhere).start().await;
     let wan = Wan::to(second.addr()).await;
     wan.delay(ROUND_TRIP / 2, Duration::ZERO);
-    let first = federation.site(one).outbound_only().dials(&[wan.addr]).start().await;
+    let first = federation.datacenter(one).outbound_only().dials(&[wan.addr]).start().await;
     first.linked(two).await;
     second.linked(one).await;
     (first, second, wan)

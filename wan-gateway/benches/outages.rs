@@ -14,10 +14,12 @@ use causeway_certs::authority::Authority;
 use causeway_gateway::{Dependencies, Extras, Gateway, Proxy, SharedState};
 use causeway_gateway_testkit::load::{Figures, Load, RTT, both, ms, pair, standby, watch_time};
 use causeway_gateway_testkit::scenes::pass;
-use causeway_gateway_testkit::support::{Dir, Federation, GET, Plan, SOON, Site, all_linked, answered, ask, until};
+use causeway_gateway_testkit::support::{
+    Dir, Federation, GET, Plan, TEST_TIMEOUT, TestDatacenter, all_linked, answered, send_request, until,
+};
 use causeway_gateway_testkit::wan::{ConnectProxy, Wan};
 use causeway_gateway_testkit::{scenes, support, usage};
-use causeway_proto::federation::v1::SiteState;
+use causeway_proto::federation::v1::GatewayState;
 use causeway_proto::member::Members;
 use tokio_util::sync::CancellationToken;
 
@@ -51,7 +53,7 @@ async fn blocked() {
         wan.delay(RTT / 2, Duration::ZERO);
         change(&wan);
         let started = Instant::now();
-        let one = federation.site("dc1").outbound_only().dials(&[wan.addr]).start().await;
+        let one = federation.datacenter("dc1").outbound_only().dials(&[wan.addr]).start().await;
         until("TCP", || one.path("dc2") == "tcp").await;
         row(what, started.elapsed(), goal);
     }
@@ -60,7 +62,7 @@ async fn blocked() {
     let two = federation.hub().await;
     let proxy = ConnectProxy::start(None, two.addr()).await;
     let through = Proxy::parse(&format!("http://{}", proxy.addr), "").unwrap();
-    let plan = federation.site("dc1").outbound_only().with(|c| c.peers = vec!["127.0.0.1:9".into()]);
+    let plan = federation.datacenter("dc1").outbound_only().with(|c| c.peers = vec!["127.0.0.1:9".into()]);
     let started = Instant::now();
     let one = plan.with(|c| c.proxy = Some(through)).start().await;
     one.linked("dc2").await;
@@ -80,7 +82,7 @@ async fn alone() {
             let mut took = Vec::new();
             for _ in 0..200 {
                 let started = Instant::now();
-                ask(&channel, GET, "dc2", "x").await.unwrap();
+                send_request(&channel, GET, "dc2", "x").await.unwrap();
                 took.push(started.elapsed());
             }
             took
@@ -93,11 +95,11 @@ async fn alone() {
 }
 
 /// Median of some sequential calls.
-async fn median(dc: &Site, datacenter: &str) -> Duration {
+async fn median(dc: &TestDatacenter, datacenter: &str) -> Duration {
     let mut took = Vec::new();
     for _ in 0..25 {
         let started = Instant::now();
-        ask(&dc.channel(), GET, datacenter, "x").await.unwrap();
+        send_request(&dc.channel(), GET, datacenter, "x").await.unwrap();
         took.push(started.elapsed());
     }
     took.sort();
@@ -108,14 +110,14 @@ async fn median(dc: &Site, datacenter: &str) -> Duration {
 async fn relay() {
     let federation = Federation::new(&["dc1", "dc2", "dc3", "dc4"]);
     let nowhere = |c: &mut causeway_gateway::Config| c.advertise = vec!["127.0.0.1:9".into()];
-    let two = federation.site("dc2").with(nowhere).start().await;
-    let four = federation.site("dc4").with(nowhere).start().await;
+    let two = federation.datacenter("dc2").with(nowhere).start().await;
+    let four = federation.datacenter("dc4").with(nowhere).start().await;
     let by_two = Wan::to(two.addr()).await;
     let by_four = Wan::to(four.addr()).await;
     by_two.delay(ms(5), Duration::ZERO);
     by_four.delay(ms(40), Duration::ZERO);
 
-    let spoke = |dc: &str, peers: &[std::net::SocketAddr]| federation.site(dc).outbound_only().dials(peers);
+    let spoke = |dc: &str, peers: &[std::net::SocketAddr]| federation.datacenter(dc).outbound_only().dials(peers);
     let one = spoke("dc1", &[by_two.addr, by_four.addr]).start().await;
     let three = spoke("dc3", &[two.addr(), four.addr()]).start().await;
     let carries = async |way: &str| {
@@ -139,7 +141,7 @@ async fn relay() {
 
 /// Restarts: time until calls succeed both ways.
 async fn restart() {
-    let back = async |one: &Site, two: &Site| {
+    let back = async |one: &TestDatacenter, two: &TestDatacenter| {
         let (there, back) = tokio::join!(answered(one, "dc2"), answered(two, "dc1"));
         there.max(back)
     };
@@ -165,9 +167,9 @@ async fn crowd() {
     let names: Vec<String> = (0..=COUNT).map(|n| format!("dc{n}")).collect();
     let federation = Federation::new(&names.iter().map(String::as_str).collect::<Vec<_>>());
     let dir = Dir::new();
-    let hub = federation.site("dc0").with(|c| c.advertise = vec!["127.0.0.1:1".into()]);
+    let hub = federation.datacenter("dc0").with(|c| c.advertise = vec!["127.0.0.1:1".into()]);
     let hub = hub.with(|c| c.data_dir = Some(dir.0.clone())).start().await;
-    let plans = names[1..].iter().map(|name| federation.site(name).outbound_only().dials(&[hub.addr()]));
+    let plans = names[1..].iter().map(|name| federation.datacenter(name).outbound_only().dials(&[hub.addr()]));
     let plans: Vec<Plan> = plans.collect();
     let link = async |plan: &Plan| {
         let datacenter = plan.start().await;
@@ -177,7 +179,7 @@ async fn crowd() {
     };
 
     let before = usage::cpu();
-    let (datacenters, mut took): (Vec<Site>, Vec<Duration>) =
+    let (datacenters, mut took): (Vec<TestDatacenter>, Vec<Duration>) =
         futures::future::join_all(plans.iter().map(link)).await.into_iter().unzip();
     took.sort();
     row("24 64 gateways dial one at once: linked, p99", took[COUNT * 99 / 100], ms(250));
@@ -202,13 +204,13 @@ async fn cut() {
         } else {
             wan.blackout(true);
         }
-        ask(&one.channel(), GET, "dc2", "x").await.unwrap_err();
+        send_request(&one.channel(), GET, "dc2", "x").await.unwrap_err();
         let (what, goal) = if killed { ("killed", ms(3000)) } else { ("cut off", ms(4500)) };
         row(&format!("dc2 is {what}: calls in flight end"), started.elapsed(), goal);
-        one.state("dc2", Some(SiteState::Unreachable), SOON).await;
+        one.state("dc2", Some(GatewayState::Unreachable), TEST_TIMEOUT).await;
         let started = Instant::now();
         for _ in 0..20 {
-            ask(&one.channel(), GET, "dc2", "x").await.unwrap_err();
+            send_request(&one.channel(), GET, "dc2", "x").await.unwrap_err();
         }
         row(&format!("dc2 is {what}, and known to be: a call is refused"), started.elapsed() / 20, ms(5));
     }
@@ -219,16 +221,16 @@ async fn removal() {
     let federation = Federation::new(&["a", "c"]);
     let read = |name: &str| std::fs::read(federation.dir.0.join(name)).unwrap();
     let authority = Authority::from_pem(&read("consul-agent-ca.pem"), &read("consul-agent-ca-key.pem")).unwrap();
-    let plan = federation.site("a");
+    let plan = federation.datacenter("a");
     let toy = Arc::default();
     let members = tokio::sync::watch::channel(Members::default()).1;
     let world = Dependencies { material: plan.material, servers: support::channel(&toy), members };
     let extras =
         Extras { authority: Some(Arc::new(authority)), shared_state: Some(SharedState::memory()), ..Extras::default() };
     let a = Gateway::start_with(plan.config, world, extras, CancellationToken::new()).await.unwrap();
-    let c = federation.site("c").outbound_only().dials(&[a.local_addr()]).start().await;
+    let c = federation.datacenter("c").outbound_only().dials(&[a.local_addr()]).start().await;
     c.linked("a").await;
-    let knows = || a.sites().borrow().iter().any(|s| s.site.as_ref().is_some_and(|s| s.datacenter == "c"));
+    let knows = || a.statuses().borrow().iter().any(|s| s.record.as_ref().is_some_and(|s| s.datacenter == "c"));
     until("a knows c", knows).await;
     let started = Instant::now();
     a.remove("c".into()).await.unwrap();

@@ -68,7 +68,7 @@ use causeway_proto::federation::v1::{CatalogSummary, Gateway, GatewayRecord, Ser
 pub use skew::SkewWarnings;
 
 use self::merge::{Entry, Origin, RecordChange, rank};
-pub use self::names::MAX_CLAIM;
+pub use self::names::MAX_CLAIM_BYTES;
 pub use self::queries::{Anomalies, Dialable};
 use self::rtt_damping::RttDamping;
 pub use self::siblings::SiblingReports;
@@ -79,8 +79,7 @@ use self::validate::{MAX_ADDRESS_BYTES, MAX_COLLEAGUES, MAX_LIST_ENTRIES, checke
 /// Time after which a record is dropped if it was neither updated nor linked.
 pub const UNSIGNED_RECORD_TTL: Duration = Duration::from_secs(72 * 3600);
 /// Time for which the record of a gateway that left is kept, so that late gossip does not restore it.
-// rename-later: TOMBSTONE_TTL
-pub const TOMBSTONE: Duration = Duration::from_secs(24 * 3600);
+pub const TOMBSTONE_TTL: Duration = Duration::from_secs(24 * 3600);
 /// Records in total; further ones are rejected.
 pub const MAX_RECORDS: usize = 4096;
 /// Gateways of one datacenter; beyond that, the one silent for longest is evicted.
@@ -121,11 +120,9 @@ pub struct Source<'a> {
 #[derive(Debug, Default, PartialEq)]
 pub struct MergeResult {
     /// New or updated records, to be forwarded.
-    // rename-later: updates
-    pub news: Vec<GatewayRecord>,
+    pub updates: Vec<GatewayRecord>,
     /// Whether anything but catalogs changed.
-    // rename-later: topology_changed
-    pub ways: bool,
+    pub topology_changed: bool,
     /// Whether our own record was raised above an old one, and must be announced.
     pub own: bool,
     /// Rejected records: malformed, or longer than [`MAX_RECORD_BYTES`].
@@ -341,8 +338,8 @@ impl Directory {
             // Older releases did not save the source.
             let datacenter = record.told_by.pop().unwrap_or_default();
             let one = self.merge(now, Source { datacenter: &datacenter, unix_ms, signs: false }, vec![record]);
-            all.news.extend(one.news);
-            all.ways |= one.ways;
+            all.updates.extend(one.updates);
+            all.topology_changed |= one.topology_changed;
             all.own |= one.own;
             all.refused += one.refused;
             all.full += one.full;
@@ -483,11 +480,11 @@ impl Directory {
         if let Some(entry) = self.records.get_mut(&key) {
             let change = entry.merge(now, unix_ms, record, from);
             if matches!(change, RecordChange::Yes | RecordChange::Here) {
-                merged.ways = true;
+                merged.topology_changed = true;
                 self.digest.take();
             }
             if matches!(change, RecordChange::Yes | RecordChange::CatalogSummary) {
-                merged.news.push(entry.outgoing());
+                merged.updates.push(entry.outgoing());
             }
             return;
         }
@@ -497,8 +494,8 @@ impl Directory {
             return;
         }
         let entry = Entry::new(now, record, from);
-        merged.news.push(entry.outgoing());
-        merged.ways = true;
+        merged.updates.push(entry.outgoing());
+        merged.topology_changed = true;
         self.records.insert(key, entry);
         self.digest.take();
     }
@@ -621,7 +618,7 @@ impl Directory {
     pub fn expire(&mut self, now: Instant, expired: impl Fn(u64) -> bool) -> bool {
         let before = self.records.len();
         self.records.retain(|_, r| {
-            let keep = if r.combined.left { TOMBSTONE } else { UNSIGNED_RECORD_TTL };
+            let keep = if r.combined.left { TOMBSTONE_TTL } else { UNSIGNED_RECORD_TTL };
             let is_fresh = r.proof().is_some() || now.saturating_duration_since(r.alive) < keep;
             is_fresh && !expired(r.newest().until)
         });
@@ -633,8 +630,7 @@ impl Directory {
     }
 
     /// All records, our own first.
-    // rename-later: all_records
-    pub fn sites(&self) -> Vec<GatewayRecord> {
+    pub fn all_records(&self) -> Vec<GatewayRecord> {
         std::iter::once(self.own.clone()).chain(self.records.values().map(Entry::outgoing)).collect()
     }
 

@@ -8,7 +8,7 @@ use causeway_proto::federation::GossipFrame;
 use prost::Message as _;
 
 use crate::calls::frame;
-use crate::calls::frame::{Decoder, FrameError, Item, MAX_HEAD};
+use crate::calls::frame::{Decoder, FrameError, Item, MAX_HEAD_BYTES};
 use crate::calls::views::wire::{Splitter, WireError, with_complete};
 use crate::directory::{Directory, Source};
 use crate::federation::join::token::Token;
@@ -47,7 +47,7 @@ pub fn frames(data: &[u8]) {
             if let Some((prefix, _)) = rest.split_first_chunk()
                 && let Some((channel, length)) = tcp::parse(*prefix)
             {
-                assert!(length <= tcp::MAX_PAYLOAD);
+                assert!(length <= tcp::MAX_PAYLOAD_BYTES);
                 assert_eq!(tcp::prefix(channel, length), *prefix);
             }
         }
@@ -74,7 +74,7 @@ fn call<'a>(chunks: impl Iterator<Item = &'a [u8]>) -> Call {
                 Ok(Some(Item::Head { path, status, headers })) => {
                     let again =
                         frame::request_head(&path, &headers).expect("what came within the bounds goes on within them");
-                    assert!(again.len() <= MAX_HEAD + 5);
+                    assert!(again.len() <= MAX_HEAD_BYTES + 5);
                     if let Ok(request) = frame::request(path.clone(), headers.clone()) {
                         assert!(request.uri().authority().is_none());
                         let _ = causeway_proto::meta::Meta::read(request.headers());
@@ -125,37 +125,37 @@ fn gossip(data: &[u8]) {
     let now = Instant::now();
     let from = |datacenter| Source { datacenter, unix_ms: 1 << 40, signs: false };
     let mut directory = Directory::new("dc1", "gw", 1 << 40, vec!["gw:443".to_owned()]);
-    let merged = directory.merge(now, from("dc3"), frame.sites.clone());
-    assert!(merged.news.len() <= frame.sites.len());
+    let merged = directory.merge(now, from("dc3"), frame.records.clone());
+    assert!(merged.updates.len() <= frame.records.len());
     let own = directory.own();
     assert_eq!((own.datacenter.as_str(), own.gateway.as_str(), own.left), ("dc1", "gw", false), "nobody speaks for us");
 
     // A record that was merged before is no update.
     let digest = directory.digest();
-    let again = directory.merge(now, from("dc3"), merged.news.clone());
-    assert!(again.news.is_empty() && !again.own && directory.digest() == digest);
+    let again = directory.merge(now, from("dc3"), merged.updates.clone());
+    assert!(again.updates.is_empty() && !again.own && directory.digest() == digest);
 
     // The same holds for another gateway that receives the records from us.
     let mut other = Directory::new("dc2", "other", 1 << 40, Vec::new());
-    other.merge(now, from("dc1"), directory.sites());
-    let received_records: Vec<_> = directory.sites();
-    assert!(other.merge(now, from("dc1"), received_records).news.is_empty());
+    other.merge(now, from("dc1"), directory.all_records());
+    let received_records: Vec<_> = directory.all_records();
+    assert!(other.merge(now, from("dc1"), received_records).updates.is_empty());
 
     for (datacenter, _) in directory.datacenters() {
         assert!(causeway_proto::name::datacenter(datacenter).is_ok(), "{datacenter:?}");
     }
     let _ = (directory.graph(), directory.neighbours(), directory.dialable().count());
     directory.expire(now + Duration::from_secs(365 * 86_400), |_| false);
-    assert_eq!(directory.sites().len(), 1);
+    assert_eq!(directory.all_records().len(), 1);
 }
 
 fn removed(data: &[u8]) {
     let Ok(received) = Membership::decode(data) else { return };
     let mut known = Membership::default();
     for notice in &received.notices {
-        assert!(!known.take(notice, |_| false), "an unverified notice is not applied");
-        known.take(notice, |_| true);
-        assert!(!known.take(notice, |_| true), "the same notice is applied only once");
+        assert!(!known.apply_notice(notice, |_| false), "an unverified notice is not applied");
+        known.apply_notice(notice, |_| true);
+        assert!(!known.apply_notice(notice, |_| true), "the same notice is applied only once");
     }
     assert_eq!(Membership::decode(known.encode_to_vec().as_slice()), Ok(known));
 }

@@ -118,7 +118,7 @@ use std::time::{Duration, Instant};
 use rand::rngs::StdRng;
 
 use self::dial::Dialing;
-pub use self::event::{Effect, Event, State, Target, learnt_key};
+pub use self::event::{Effect, Event, State, Target, discovered_key};
 pub use self::scheduler::{MAX_DIALS, MAX_DIALS_PER_DATACENTER, MAX_UNPROVEN_DIALS};
 use self::standby::Standby;
 pub use self::timeouts::{
@@ -270,7 +270,10 @@ impl Links {
         // datacenters it would be expensive to check all targets for each.
         let routine = matches!(
             event,
-            Event::Heard { .. } | Event::Acknowledged { .. } | Event::Doubted { .. } | Event::Transferring { .. }
+            Event::ProbeAnswered { .. }
+                | Event::Acknowledged { .. }
+                | Event::Doubted { .. }
+                | Event::Transferring { .. }
         ) || matches!(event, Event::Tick) && !self.dials_due(now);
         let before = self.effects.len();
 
@@ -287,8 +290,8 @@ impl Links {
             Event::Connected { conn, dialled, datacenter, kind } => {
                 self.on_connected(now, conn, dialled, datacenter, kind)
             }
-            Event::Hello { conn, gateway, life: incarnation } => self.on_greeting(now, conn, gateway, incarnation),
-            Event::Heard { conn, rtt } => self.on_sign_of_life(now, conn, rtt, now),
+            Event::Greeting { conn, gateway, incarnation } => self.on_greeting(now, conn, gateway, incarnation),
+            Event::ProbeAnswered { conn, rtt } => self.on_sign_of_life(now, conn, rtt, now),
             Event::Acknowledged { conn, rtt, since } => self.on_sign_of_life(now, conn, rtt, since),
             Event::Doubted { conn } => {
                 if let Some(conn) =

@@ -125,7 +125,7 @@ pub enum TransportKind {
 }
 
 impl TransportKind {
-    /// Name in `SiteStatus.path`.
+    /// Name in `GatewayStatus.path`.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Quic => "quic",

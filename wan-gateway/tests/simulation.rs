@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use causeway_gateway_testkit::station::Plan;
-use causeway_gateway_testkit::world::{CLOCKS, World};
+use causeway_gateway_testkit::world::{MAX_CLOCK_ERROR_MS, World};
 use causeway_proto::federation::v1::Server;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -108,7 +108,7 @@ fn fault(world: &mut World) {
         // Stops a process, which then continues as if nothing had happened.
         11 => world.pause(i, long),
         // Lets the wall clock jump. Later incarnations have other numbers; nothing else may depend on it.
-        _ => world.gateways[i].clock = world.rng.random_range(-CLOCKS..CLOCKS),
+        _ => world.gateways[i].clock = world.rng.random_range(-MAX_CLOCK_ERROR_MS..MAX_CLOCK_ERROR_MS),
     }
 }
 
@@ -223,8 +223,8 @@ fn a_death_is_known_everywhere_within_three_seconds() {
         let dead = world.rng.random_range(2..datacenters);
         world.kill(dead, None);
         let began = world.now;
-        let known = world.run(FAILURE_DETECTION_TIMEOUT, |w| w.who_reaches(dead).is_empty());
-        assert!(known, "{}: {:?} still have a way to {dead}", world.at(), world.who_reaches(dead));
+        let known = world.run(FAILURE_DETECTION_TIMEOUT, |w| w.gateways_reaching(dead).is_empty());
+        assert!(known, "{}: {:?} still have a way to {dead}", world.at(), world.gateways_reaching(dead));
         worst = worst.max(world.now - began);
     }
     println!("known everywhere after {worst:?} at the latest");
@@ -243,7 +243,7 @@ fn a_removed_datacenter_has_no_link_and_no_path() {
             false
         });
         settle(&mut world, CONVERGENCE_TIMEOUT, "the removal");
-        assert!(world.who_reaches(datacenters - 1).is_empty(), "{}: it is still reached", world.at());
+        assert!(world.gateways_reaching(datacenters - 1).is_empty(), "{}: it is still reached", world.at());
     }
 }
 
@@ -258,7 +258,7 @@ fn nobody_is_falsely_dead_for_an_hour_at_five_percent_loss() {
     let mut suspicions = 0;
     world.run(Duration::from_secs(3600), |w| {
         for i in 0..datacenters {
-            let reached = w.who_reaches(i);
+            let reached = w.gateways_reaching(i);
             suspicions += usize::from(reached.len() < datacenters - 1);
             assert_eq!(reached.len(), datacenters - 1, "{}: {i} is thought dead by some", w.at());
         }

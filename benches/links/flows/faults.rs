@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use causeway_testkit::harness::{self, blink};
+use causeway_testkit::harness::{self, short_poll_delay};
 
 use super::load::{self, connect, round_trip};
 use super::table::{Goal, Table};
@@ -89,7 +89,7 @@ fn grows(counter: &AtomicU64, from: u64, by: u64) -> bool {
         if began.elapsed() > CLOSE_TIMEOUT {
             return false;
         }
-        blink();
+        short_poll_delay();
     }
     true
 }
@@ -135,7 +135,7 @@ pub(super) fn cut(subject: &Subject, routes: &[&Route], table: &mut Table) {
         routes.iter().map(|route| subject.within("dc1", || open(route.at, IDLE_CONNECTIONS))).collect();
     let seconds = number("LONG", 40);
     subject.pair.cut(true);
-    harness::beat(Instant::now() + Duration::from_secs(seconds as u64));
+    harness::pace_until(Instant::now() + Duration::from_secs(seconds as u64));
     subject.pair.cut(false);
     let live: Vec<usize> = std::thread::scope(|scope| {
         let threads: Vec<_> = connections.iter_mut().map(|connections| scope.spawn(|| alive(connections))).collect();
@@ -200,7 +200,7 @@ impl Busy {
             if now.elapsed() > FLOW_TIMEOUT {
                 return f64::NAN;
             }
-            blink();
+            short_poll_delay();
         }
         now.elapsed().as_secs_f64()
     }
@@ -247,13 +247,13 @@ pub(super) fn faults(subject: &mut Subject, route: &Route, table: &mut Table) {
         subject.await_links();
     }
 
-    let [near, far] = &subject.pair.sites;
+    let [near, far] = &subject.pair.datacenters;
     far.ip(&format!("addr add {OTHER_ADDRESS}/24 dev wan"));
     far.nft(NAT);
-    far.forget();
+    far.flush_conntrack();
     stall("a new address", busy.resumed());
     far.nft(REMOVE_FAULTS);
-    far.forget();
+    far.flush_conntrack();
     busy.resumed();
     near.nft(NO_UDP);
     stall("UDP lost", busy.resumed());
@@ -261,7 +261,7 @@ pub(super) fn faults(subject: &mut Subject, route: &Route, table: &mut Table) {
     stall("UDP back", busy.resumed());
     let seconds = number("LONG", 40);
     subject.pair.cut(true);
-    harness::beat(Instant::now() + Duration::from_secs(seconds as u64));
+    harness::pace_until(Instant::now() + Duration::from_secs(seconds as u64));
     subject.pair.cut(false);
     stall(&format!("a cut of {seconds} s over"), busy.resumed());
     let live = subject.within("dc1", || alive(&mut idle));

@@ -191,7 +191,7 @@ pub(super) struct Rates {
 pub(super) fn bulk(at: SocketAddr, flows: usize) -> Rates {
     let mut small = connect(at);
     let bulk = Bulk::start(at, flows);
-    harness::beat(Instant::now() + WARM_UP_TIME);
+    harness::pace_until(Instant::now() + WARM_UP_TIME);
     let before = bulk.read();
     let began = Instant::now();
     let mut beside = Vec::new();
@@ -210,10 +210,10 @@ pub(super) fn bulk(at: SocketAddr, flows: usize) -> Rates {
 /// The throughput of two connections that share the link, in Mbit/s.
 pub(super) fn together(at: [SocketAddr; 2]) -> [f64; 2] {
     let both = at.map(|at| Bulk::start(at, 1));
-    harness::beat(Instant::now() + WARM_UP_TIME);
+    harness::pace_until(Instant::now() + WARM_UP_TIME);
     let began = Instant::now();
     let before = both.each_ref().map(Bulk::read);
-    harness::beat(began + MEASUREMENT_TIME);
+    harness::pace_until(began + MEASUREMENT_TIME);
     let after = both.each_ref().map(Bulk::read);
     let seconds = began.elapsed().as_secs_f64();
     both.into_iter().for_each(Bulk::end);
@@ -223,7 +223,7 @@ pub(super) fn together(at: [SocketAddr; 2]) -> [f64; 2] {
 /// Runs a function during bulk transfers.
 pub(super) fn beside<T>(at: SocketAddr, flows: usize, work: impl FnOnce() -> T) -> T {
     let bulk = Bulk::start(at, flows);
-    harness::beat(Instant::now() + WARM_UP_TIME);
+    harness::pace_until(Instant::now() + WARM_UP_TIME);
     let done = work();
     bulk.end();
     done
@@ -233,7 +233,7 @@ pub(super) fn beside<T>(at: SocketAddr, flows: usize, work: impl FnOnce() -> T) 
 fn steadily(call: impl Fn(usize)) -> Vec<f64> {
     let began = Instant::now();
     let timed = |n: usize| {
-        harness::beat(began + CALL_INTERVAL * u32::try_from(n).unwrap());
+        harness::pace_until(began + CALL_INTERVAL * u32::try_from(n).unwrap());
         let began = Instant::now();
         call(n);
         began.elapsed().as_secs_f64() * 1000.0
@@ -262,7 +262,7 @@ pub(super) fn names(port: u16, names: &[String]) -> Vec<f64> {
 pub(super) fn links(port: u16) -> Vec<f64> {
     let began = Instant::now();
     let rtt = |n: usize| {
-        harness::beat(began + CALL_INTERVAL * u32::try_from(n).unwrap());
+        harness::pace_until(began + CALL_INTERVAL * u32::try_from(n).unwrap());
         let federation: Value = http::request(port, "GET", "/v1/internal/federation", b"").json().unwrap();
         let links = federation["Sites"]
             .as_array()

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Instant;
 
-use causeway_testkit::harness::{Dir, causeway, pause};
+use causeway_testkit::harness::{Dir, causeway, poll_delay};
 use causeway_testkit::lab::Pair;
 
 use super::{FLOW_TIMEOUT, PORT, Route, is_selected};
@@ -124,7 +124,7 @@ impl Peers {
             let mut peer = Peer { name, port, ends };
             let began = Instant::now();
             match std::iter::repeat_with(carries)
-                .inspect(|_| pause())
+                .inspect(|_| poll_delay())
                 .find(|c| c.is_ok() || began.elapsed() > FLOW_TIMEOUT)
             {
                 Some(Ok(())) => running.push(peer),

@@ -6,7 +6,7 @@ use std::process::Command;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use causeway_testkit::harness::{self, blink, wait};
+use causeway_testkit::harness::{self, short_poll_delay, wait};
 use serde_json::json;
 
 use super::load::{RESET, connect, round_trip};
@@ -36,7 +36,7 @@ pub(super) fn refused(subject: &Subject, route: &Route, table: &mut Table) {
     subject.within("dc2", || agent.put("/v1/agent/service/deregister/web", "")).ok().unwrap();
     let began = Instant::now();
     while subject.within("dc1", || refusal(web)).is_none() && began.elapsed() < FLOW_TIMEOUT {
-        blink();
+        short_poll_delay();
     }
     table.add(Goal(11, "2"), "the last instance gone: refused after, s", route, began.elapsed().as_secs_f64());
 }
@@ -107,7 +107,7 @@ pub(super) fn revoked(subject: &Subject, route: &Route, table: &mut Table) {
     subject.revoke("dc1-gateway-consul-0.pem");
     let began = Instant::now();
     while RESET.load(Ordering::SeqCst) == before && began.elapsed() < FLOW_TIMEOUT {
-        blink();
+        short_poll_delay();
     }
     let took = began.elapsed().as_secs_f64();
     table.add(Goal(12, "5"), "certificate revoked: a running connection ends after, s", route, took);

@@ -86,8 +86,7 @@ impl Dialer {
     }
 
     /// As [`Dialer::channel`], on connections that are not shared: for calls that would delay others.
-    // rename-later: dedicated_channel
-    pub fn separate(&self, addr: SocketAddr, role: Role) -> Channel {
+    pub fn dedicated_channel(&self, addr: SocketAddr, role: Role) -> Channel {
         self.new_channel(addr, role)
     }
 
@@ -98,7 +97,7 @@ impl Dialer {
 
     /// A channel to a server's signing service for agents ([`causeway_certs::agents`]), on its own connection; `None` without TLS.
     pub fn signing_channel(&self, addr: SocketAddr) -> Option<Channel> {
-        self.0.tls.is_some().then(|| self.new_channel_with(addr, Role::Server, false, tls_config::sign_client))
+        self.0.tls.is_some().then(|| self.new_channel_with(addr, Role::Server, false, tls_config::signing_client))
     }
 
     fn new_channel(&self, addr: SocketAddr, role: Role) -> Channel {

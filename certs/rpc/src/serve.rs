@@ -68,7 +68,7 @@ type ConnectionCounts = Quotas<IpAddr>;
 
 /// Reserves a connection until the guard is dropped; `None`: a limit is reached, for the address or in total.
 fn admit(counts: &Arc<ConnectionCounts>, ip: IpAddr, limits: &Limits) -> Option<QuotaGuard<IpAddr>> {
-    counts.take(ip.to_canonical(), 1, limits.max_connections_per_ip.get(), limits.max_connections)
+    counts.try_reserve(ip.to_canonical(), 1, limits.max_connections_per_ip.get(), limits.max_connections)
 }
 
 /// Limits log messages to one a minute for each peer.
@@ -133,7 +133,7 @@ mod tests {
         assert!(admit(&counts, "10.0.0.3".parse().unwrap(), &two).is_none(), "all places");
         drop((slots, other));
         assert!(admit(&counts, a, &two).is_some());
-        assert_eq!(counts.taken(), 0);
+        assert_eq!(counts.total(), 0);
     }
 
     #[test]

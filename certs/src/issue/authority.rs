@@ -15,8 +15,7 @@ use x509_parser::prelude::GeneralName;
 pub use crate::error::IssueError;
 
 /// Certificates are valid from this long before their issue, so that machines with slow clocks accept them at once.
-// rename-later: BACKDATE_DURATION
-pub const SET_BACK: Duration = Duration::from_secs(2 * 24 * 3600);
+pub const BACKDATE_DURATION: Duration = Duration::from_secs(2 * 24 * 3600);
 /// Maximum lifetime of a certificate, in days.
 pub const MAX_DAYS: u32 = 36_500;
 
@@ -119,8 +118,7 @@ impl Authority {
     }
 
     /// Expiry of the certificate.
-    // rename-later: not_after
-    pub fn ends(&self) -> Result<SystemTime, IssueError> {
+    pub fn not_after(&self) -> Result<SystemTime, IssueError> {
         let (_, parsed) = x509_parser::parse_x509_certificate(&self.der)
             .map_err(|e| IssueError(format!("the CA's certificate cannot be read: {e}")))?;
         let seconds = u64::try_from(parsed.validity().not_after.timestamp()).unwrap_or(0);
@@ -128,8 +126,7 @@ impl Authority {
     }
 
     /// DNS domains that it may issue for; empty: any.
-    // rename-later: permitted_domains
-    pub fn permitted(&self) -> Result<Vec<String>, IssueError> {
+    pub fn permitted_domains(&self) -> Result<Vec<String>, IssueError> {
         let (_, parsed) = x509_parser::parse_x509_certificate(&self.der)
             .map_err(|e| IssueError(format!("the CA's certificate cannot be read: {e}")))?;
         let constraints = parsed
@@ -165,7 +162,7 @@ pub(crate) fn days(days: u32) -> Result<Duration, IssueError> {
 pub(crate) fn set_validity(params: &mut CertificateParams, lifetime: Duration, now: SystemTime) {
     let now = seconds(now);
     let epoch = rcgen::date_time_ymd(1970, 1, 1);
-    params.not_before = epoch + now.saturating_sub(SET_BACK);
+    params.not_before = epoch + now.saturating_sub(BACKDATE_DURATION);
     params.not_after = epoch + (now + lifetime);
 }
 
@@ -210,7 +207,7 @@ mod tests {
     fn it_tells_for_which_domains_it_may_issue() {
         for permitted in [vec![], vec!["consul".to_owned(), "localhost".to_owned()]] {
             let authority = Authority::create(30, &permitted, SystemTime::UNIX_EPOCH).unwrap();
-            assert_eq!(authority.permitted().unwrap(), permitted);
+            assert_eq!(authority.permitted_domains().unwrap(), permitted);
         }
     }
 }

@@ -7,7 +7,7 @@ use causeway_proto::peer::Role;
 use rustls_pki_types::CertificateDer;
 use x509_parser::prelude::{GeneralName, X509Certificate};
 
-use super::authority::{Authority, IssueError, SET_BACK};
+use super::authority::{Authority, BACKDATE_DURATION, IssueError};
 use super::certificates::{Kind, Subject};
 use super::requests;
 use crate::verify;
@@ -48,7 +48,7 @@ impl Authority {
         if requests::public_key(csr)?.as_slice() != key {
             return Err(IssueError("the request is for another key than that of the certificate".to_owned()));
         }
-        let lifetime = lifetime(&old).min(self.ends()?.duration_since(now).unwrap_or_default());
+        let lifetime = lifetime(&old).min(self.not_after()?.duration_since(now).unwrap_or_default());
         self.sign_for(csr, &subject(certificate, &old, domain)?, lifetime, now)
     }
 }
@@ -79,7 +79,7 @@ fn lifetime(certificate: &X509Certificate<'_>) -> Duration {
     let seconds = validity.not_after.timestamp().saturating_sub(validity.not_before.timestamp());
     let all = Duration::from_secs(u64::try_from(seconds).unwrap_or(0));
     // Certificates of other tools do not start earlier.
-    all.checked_sub(SET_BACK).filter(|lifetime| !lifetime.is_zero()).unwrap_or(all)
+    all.checked_sub(BACKDATE_DURATION).filter(|lifetime| !lifetime.is_zero()).unwrap_or(all)
 }
 
 /// Reads the subject of a certificate.
@@ -230,7 +230,7 @@ mod tests {
                     let (_, parsed) = x509_parser::parse_x509_certificate(certificate).unwrap();
                     let at = |time: i64| SystemTime::UNIX_EPOCH + Duration::from_secs(u64::try_from(time).unwrap());
                     let validity = parsed.validity();
-                    agents::renewal(at(validity.not_before.timestamp()), at(validity.not_after.timestamp()))
+                    agents::renewal_time(at(validity.not_before.timestamp()), at(validity.not_after.timestamp()))
                 };
                 if now >= due {
                     *certificate = read(&authority.renew(certificate, csr, "consul", now).unwrap()).0;

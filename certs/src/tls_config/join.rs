@@ -21,13 +21,11 @@ use crate::verify::{self, Rule, provider, signature_methods};
 /// ALPN protocol of a datacenter that requests its first certificate.
 pub const JOIN_ALPN: &[u8] = b"causeway-join/1";
 /// Length of a fingerprint in bytes.
-// rename-later: FINGERPRINT_BYTES
-pub const PIN: usize = 32;
+pub const FINGERPRINT_BYTES: usize = 32;
 
 /// Fingerprint of an authority in join tokens: SHA-256 of its certificate.
-// rename-later: fingerprint
-pub fn pin(certificate: &[u8]) -> [u8; PIN] {
-    let mut out = [0; PIN];
+pub fn fingerprint(certificate: &[u8]) -> [u8; FINGERPRINT_BYTES] {
+    let mut out = [0; FINGERPRINT_BYTES];
     out.copy_from_slice(ring::digest::digest(&ring::digest::SHA256, certificate).as_ref());
     out
 }
@@ -47,7 +45,7 @@ pub fn wan_server(material: &Arc<Material>, authority: &CurrentAuthority) -> Arc
 }
 
 /// Client of a joining datacenter: the peer must be a gateway of this datacenter, certified by the authority with this fingerprint.
-pub fn client(pin: [u8; PIN], datacenter: &str, domain: &str) -> Result<Arc<ClientConfig>, LoadError> {
+pub fn client(pin: [u8; FINGERPRINT_BYTES], datacenter: &str, domain: &str) -> Result<Arc<ClientConfig>, LoadError> {
     let verifier = PinnedAuthorityVerifier { pin, datacenter: datacenter.to_owned(), domain: domain.to_owned() };
     let builder = client_13()?.dangerous();
     let mut config = builder.with_custom_certificate_verifier(Arc::new(verifier)).with_no_client_auth();
@@ -103,7 +101,7 @@ fn issuer(leaf: &CertificateDer<'_>) -> String {
 /// Trusts only the authority with this fingerprint.
 #[derive(Debug)]
 struct PinnedAuthorityVerifier {
-    pin: [u8; PIN],
+    pin: [u8; FINGERPRINT_BYTES],
     datacenter: String,
     domain: String,
 }
@@ -117,7 +115,7 @@ impl ServerCertVerifier for PinnedAuthorityVerifier {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let known = intermediates.iter().find(|cert| bool::from(pin(cert).ct_eq(&self.pin)));
+        let known = intermediates.iter().find(|cert| bool::from(fingerprint(cert).ct_eq(&self.pin)));
         let Some(authority) = known else {
             let unexpected = UnexpectedIssuer { issuer: issuer(end_entity) };
             return Err(CertificateError::Other(OtherError(Arc::new(unexpected))).into());
@@ -148,7 +146,7 @@ mod tests {
     use std::time::{Duration, SystemTime};
 
     use super::*;
-    use crate::issue::authority::{Authority, SET_BACK};
+    use crate::issue::authority::{Authority, BACKDATE_DURATION};
     use crate::issue::certificates::{Kind, Subject};
 
     #[test]
@@ -166,8 +164,11 @@ mod tests {
         };
         let pem = authority.issue(&subject, 1, now).unwrap().cert_pem;
         let leaf = <CertificateDer<'_> as rustls_pki_types::pem::PemObject>::from_pem_slice(pem.as_bytes()).unwrap();
-        let pinned =
-            PinnedAuthorityVerifier { pin: pin(authority.der()), datacenter: "dc1".into(), domain: "consul".into() };
+        let pinned = PinnedAuthorityVerifier {
+            pin: fingerprint(authority.der()),
+            datacenter: "dc1".into(),
+            domain: "consul".into(),
+        };
         let chain = [CertificateDer::from(authority.der().to_vec())];
         let name = ServerName::try_from("gateway.dc1.consul").unwrap();
         let at = |time: SystemTime| {
@@ -180,10 +181,10 @@ mod tests {
         for (time, well) in [
             (now, true),
             (now + day + minutes(5), true),
-            (now - SET_BACK - minutes(5), true),
+            (now - BACKDATE_DURATION - minutes(5), true),
             (now + day + minutes(59), true),
             (now + day + minutes(70), false),
-            (now - SET_BACK - minutes(70), false),
+            (now - BACKDATE_DURATION - minutes(70), false),
         ] {
             let actual = at(time);
             assert_eq!(actual.is_ok(), well, "{actual:?}");
@@ -191,7 +192,8 @@ mod tests {
                 assert!(text.contains("the clock of this machine says") && text.contains("(it "), "{text}");
             }
         }
-        let other = PinnedAuthorityVerifier { pin: [7; PIN], datacenter: "dc1".into(), domain: "consul".into() };
+        let other =
+            PinnedAuthorityVerifier { pin: [7; FINGERPRINT_BYTES], datacenter: "dc1".into(), domain: "consul".into() };
         let unix = UnixTime::since_unix_epoch(now.duration_since(SystemTime::UNIX_EPOCH).unwrap());
         let text = other.verify_server_cert(&leaf, &chain, &name, &[], unix).unwrap_err().to_string();
         assert!(text.contains("inspects TLS") && text.contains("Causeway"), "{text}");

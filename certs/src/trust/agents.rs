@@ -16,7 +16,7 @@ use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, UnixTime};
 
 use crate::error::LoadError;
-use crate::issue::authority::{IssueError, SET_BACK};
+use crate::issue::authority::{BACKDATE_DURATION, IssueError};
 use crate::issue::certificates::{Kind, Subject};
 use crate::verify::{self, NameMismatch};
 
@@ -110,9 +110,8 @@ pub fn subject(datacenter: &str, domain: &str, names: &[String], ips: &[String])
 }
 
 /// Time to renew a certificate: after two thirds of its lifetime. `not_before` is [`BACKDATE_DURATION`] before its issue.
-// rename-later: renewal_time
-pub fn renewal(not_before: SystemTime, not_after: SystemTime) -> SystemTime {
-    let issued = not_before + SET_BACK;
+pub fn renewal_time(not_before: SystemTime, not_after: SystemTime) -> SystemTime {
+    let issued = not_before + BACKDATE_DURATION;
     let lifetime = not_after.duration_since(issued).unwrap_or(Duration::ZERO);
     issued + lifetime / 3 * 2
 }
@@ -146,7 +145,7 @@ mod tests {
     fn renewed_after_two_thirds() {
         let issued = SystemTime::UNIX_EPOCH + Duration::from_secs(1_800_000_000);
         let day = Duration::from_secs(86_400);
-        assert_eq!(renewal(issued - SET_BACK, issued + 3 * day), issued + 2 * day);
-        assert_eq!(renewal(issued, issued), issued + SET_BACK, "a life of none does not panic");
+        assert_eq!(renewal_time(issued - BACKDATE_DURATION, issued + 3 * day), issued + 2 * day);
+        assert_eq!(renewal_time(issued, issued), issued + BACKDATE_DURATION, "a life of none does not panic");
     }
 }

@@ -107,7 +107,7 @@ mod tests {
             if now > validity.end() {
                 break;
             }
-            if renews && now >= agents::renewal(validity.from, validity.to) {
+            if renews && now >= agents::renewal_time(validity.from, validity.to) {
                 validity = Validity { from: now, to: (now + DAY * lifetime).min(validity.authority), ..validity };
             }
             if let Some(notice) = log.due(validity, now) {

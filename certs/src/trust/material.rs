@@ -76,8 +76,7 @@ impl Material {
     }
 
     /// Sets the datacenter of the listeners: those of RPC and HTTPS refuse certificates of other datacenters.
-    // rename-later: set_datacenter
-    pub fn serve_in(&self, datacenter: &str) {
+    pub fn set_datacenter(&self, datacenter: &str) {
         // Set only once, at startup.
         let _ = self.datacenter.set(datacenter.to_owned());
     }
@@ -150,8 +149,7 @@ impl Material {
     }
 
     /// Puts staged files into use; `true`: they differ from the current ones.
-    // rename-later: commit
-    pub fn adopt(&self, staged: StagedMaterial) -> bool {
+    pub fn commit(&self, staged: StagedMaterial) -> bool {
         self.files.store(Arc::new(staged.files));
         self.replace_current(staged.current)
     }
@@ -172,8 +170,10 @@ impl Material {
 
     /// Completes when a certificate of this chain is revoked, now or by a later list. For open connections, since handshakes check only
     /// the lists of that moment.
-    // rename-later: wait_until_revoked
-    pub fn revoked(self: &Arc<Self>, chain: &[CertificateDer<'_>]) -> impl Future<Output = ()> + Send + use<> {
+    pub fn wait_until_revoked(
+        self: &Arc<Self>,
+        chain: &[CertificateDer<'_>],
+    ) -> impl Future<Output = ()> + Send + use<> {
         let this = self.clone();
         let ids = revocation::certificate_ids(chain);
         let mut changes = this.changes();
@@ -187,8 +187,7 @@ impl Material {
     }
 
     /// Our certificate, DER; empty: none.
-    // rename-later: certificate_der
-    pub fn shown(&self) -> Vec<u8> {
+    pub fn certificate_der(&self) -> Vec<u8> {
         let current = self.current.load();
         current.key.as_ref().and_then(|key| key.cert.first()).map_or_else(Vec::new, |cert| cert.to_vec())
     }
@@ -214,8 +213,7 @@ impl Material {
     }
 
     /// Expiry of our certificate's authority; without one, that of the last trusted one.
-    // rename-later: authority_not_after
-    pub fn authorities_end(&self) -> SystemTime {
+    pub fn authority_not_after(&self) -> SystemTime {
         self.current.load().authorities_end
     }
 
@@ -235,8 +233,7 @@ impl Material {
     }
 
     /// The command that creates a certificate like ours; `None`: there is none, or it has no role in the federation.
-    // rename-later: create_command
-    pub fn command(&self) -> Option<String> {
+    pub fn create_command(&self) -> Option<String> {
         renewal::command(self.current.load().key.as_ref()?.cert.first()?, &self.domain)
     }
 
@@ -247,8 +244,7 @@ impl Material {
 
     /// End of the wait for [`Material::first_certificate`]. Counted once from the first connection, so that later ones do not wait again
     /// if the servers issue no certificates.
-    // rename-later: first_certificate_deadline
-    pub fn awaits_certificate_until(&self, now: Instant) -> Instant {
+    pub fn first_certificate_deadline(&self, now: Instant) -> Instant {
         *self.awaits_until.get_or_init(|| now + FIRST_CERTIFICATE_TIMEOUT)
     }
 
@@ -383,8 +379,8 @@ mod tests {
         let none = Files { ca: Vec::new(), cert: None, key: None };
         let material = Material::for_agent(none, "consul").unwrap();
         let now = Instant::now();
-        let until = material.awaits_certificate_until(now);
+        let until = material.first_certificate_deadline(now);
         assert_eq!(until, now + FIRST_CERTIFICATE_TIMEOUT);
-        assert_eq!(material.awaits_certificate_until(now + FIRST_CERTIFICATE_TIMEOUT), until);
+        assert_eq!(material.first_certificate_deadline(now + FIRST_CERTIFICATE_TIMEOUT), until);
     }
 }

@@ -167,7 +167,7 @@ impl Authority {
         let params = CertificateRevocationListParams {
             this_update: epoch + seconds(now),
             // Valid until replaced.
-            next_update: epoch + seconds(self.ends()?).max(seconds(now) + Duration::from_secs(24 * 3600)),
+            next_update: epoch + seconds(self.not_after()?).max(seconds(now) + Duration::from_secs(24 * 3600)),
             crl_number: SerialNumber::from(number.saturating_add(1)),
             issuing_distribution_point: None,
             revoked_certs: revoked.iter().map(of).collect(),

@@ -81,16 +81,14 @@ pub fn verify(material: &Material, purpose: &str, body: &[u8], signature: &Signa
 }
 
 /// Derives a key for one purpose from the authority's private key. A secret.
-// rename-later: derive_key
-pub fn derived(authority: &Authority, purpose: &str) -> ring::hmac::Key {
+pub fn derive_key(authority: &Authority, purpose: &str) -> ring::hmac::Key {
     let secret = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, authority.key_pem().as_bytes());
     let tag = ring::hmac::sign(&secret, &statement("derived key", purpose.as_bytes()));
     ring::hmac::Key::new(ring::hmac::HMAC_SHA256, tag.as_ref())
 }
 
 /// Repeats the verification of a connected gateway: chain, validity, current authorities, datacenter. The error is for operators.
-// rename-later: verify_gateway
-pub fn still_gateway(
+pub fn verify_gateway(
     material: &Material,
     chain: &[CertificateDer<'_>],
     datacenter: &str,
@@ -133,7 +131,7 @@ mod tests {
         other = signature;
         other.bytes[8] ^= 1;
         assert!(!verify(&material, "removal", b"dc3", &other));
-        let tag = |a: &Authority, p: &str| ring::hmac::sign(&derived(a, p), b"x").as_ref().to_vec();
+        let tag = |a: &Authority, p: &str| ring::hmac::sign(&derive_key(a, p), b"x").as_ref().to_vec();
         assert_eq!(tag(&authority, "a"), tag(&authority, "a"));
         assert!(tag(&authority, "a") != tag(&authority, "b") && tag(&authority, "a") != tag(&stranger, "a"));
     }

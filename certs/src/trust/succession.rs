@@ -35,7 +35,7 @@ pub fn verify(material: &Material, step: i32, old: &[u8], new: &[u8], signature:
 
 /// The secret with which members of a datacenter have their certificates renewed by this new authority.
 pub fn voucher(new: &Authority, datacenter: &str) -> Vec<u8> {
-    let key = signed_statement::derived(new, VOUCHERS);
+    let key = signed_statement::derive_key(new, VOUCHERS);
     hmac::sign(&key, datacenter.to_ascii_lowercase().as_bytes()).as_ref().to_vec()
 }
 
@@ -73,8 +73,7 @@ fn find(text: &str, certificate: &CertificateDer<'_>) -> Option<(usize, usize)> 
 }
 
 /// The PEM block of a certificate in a file.
-// rename-later: pem_block
-pub fn part<'a>(text: &'a str, certificate: &CertificateDer<'_>) -> Option<&'a str> {
+pub fn pem_block<'a>(text: &'a str, certificate: &CertificateDer<'_>) -> Option<&'a str> {
     find(text, certificate).and_then(|(begin, end)| text.get(begin..end))
 }
 
@@ -115,7 +114,7 @@ mod tests {
         assert!(left.len() == 2 && left.contains(&b) && !left.contains(&a));
         assert_eq!(remove(&after, &a), None);
         assert_eq!(remove(old.cert_pem(), &a), None, "somebody must be trusted");
-        assert_eq!(part(&both, &b), Some(new.cert_pem().trim()));
+        assert_eq!(pem_block(&both, &b), Some(new.cert_pem().trim()));
         assert!(certificate(both.as_bytes()).is_none() && certificate(b"").is_none());
     }
 }

@@ -563,6 +563,6 @@ async fn a_deadline_is_kept() {
     let mut request = tonic::Request::new(StatsRequest {});
     request.set_timeout(Duration::from_millis(50));
     let refusal = StatusClient::new(channel).stats(request).await.unwrap_err();
-    assert_eq!(Reason::of(&refusal), Reason::Deadline, "{refusal}");
+    assert_eq!(Reason::from_status(&refusal), Reason::Deadline, "{refusal}");
     server.end().await;
 }

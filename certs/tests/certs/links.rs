@@ -320,7 +320,7 @@ fn listeners_refuse_certificates_of_other_datacenters() {
     let dir = temp_dir();
     let callers = temp_dir();
     let server = material(&dir, &ours, Kind::Server, "dc1");
-    server.serve_in("dc1");
+    server.set_datacenter("dc1");
     let load = |subject: &causeway_certs::certificates::Subject| {
         Material::load(files(&callers, &ours, subject, SystemTime::now()), "consul").unwrap()
     };
@@ -408,12 +408,13 @@ fn https_verifies_the_host_and_takes_tls_12() {
     // Configured rules, checked by the negotiated parameters.
     let agreed = |rules: &tls_config::HttpsRules, client: &Arc<ClientConfig>| {
         let (c, _) =
-            shake(client, &tls_config::https_server_by(&server, false, &rules.settle().unwrap()), "localhost").ok()?;
+            shake(client, &tls_config::https_server_with(&server, false, &rules.validate().unwrap()), "localhost")
+                .ok()?;
         Some((c.protocol_version()?, c.negotiated_cipher_suite()?.suite()))
     };
     let only_13 = tls_config::HttpsRules { only_13: true, ..tls_config::HttpsRules::default() };
     assert!(agreed(&only_13, &old).is_none() && agreed(&only_13, &tls_config::https_client(&browser, None)).is_some());
-    let (suites, without) = tls_config::suites(
+    let (suites, without) = tls_config::parse_cipher_suites(
         "TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305, TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256,TLS_RSA_WITH_AES_128_CBC_SHA",
     )
     .unwrap();
@@ -421,14 +422,14 @@ fn https_verifies_the_host_and_takes_tls_12() {
     let one = tls_config::HttpsRules { suites, ..tls_config::HttpsRules::default() };
     let (version, suite) = agreed(&one, &old).unwrap();
     assert!(version == rustls::ProtocolVersion::TLSv1_2 && format!("{suite:?}").contains("CHACHA20"), "{suite:?}");
-    assert_eq!(tls_config::suites("TLS_FOO"), Err(tls_config::UnknownCipherSuite("TLS_FOO".to_owned())));
+    assert_eq!(tls_config::parse_cipher_suites("TLS_FOO"), Err(tls_config::UnknownCipherSuite("TLS_FOO".to_owned())));
 }
 
 #[test]
 fn clocks_half_an_hour_apart_link_and_days_do_not() {
     let now = SystemTime::now();
     let minutes = |n: u64| Duration::from_secs(60 * n);
-    let set_back = causeway_certs::authority::SET_BACK;
+    let set_back = causeway_certs::authority::BACKDATE_DURATION;
     let day = Duration::from_secs(24 * 3600);
     // The authority is older than all of the certificates.
     let ours = causeway_certs::authority::Authority::create(30, &[], now - 3 * day).unwrap();

@@ -104,7 +104,7 @@ pub fn config_entry(value: &Value) -> Result<Entry, DecodeError> {
     if kind.is_empty() {
         return Err(DecodeError("Payload does not contain a kind/Kind key at the top level".to_owned()));
     }
-    if !kinds::known(&kind) {
+    if !kinds::is_known(&kind) {
         return Err(DecodeError(format!("invalid config entry kind: {kind}")));
     }
     if kind != RESOLVER {

@@ -287,8 +287,7 @@ impl CheckKind {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct CheckTls {
     /// Whether to use TLS.
-    // rename-later: enabled
-    pub on: bool,
+    pub enabled: bool,
     /// Whether to accept any certificate.
     pub skip_verify: bool,
     /// Name to verify in the certificate; empty: the host.

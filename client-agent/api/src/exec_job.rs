@@ -55,14 +55,12 @@ pub fn join(parts: &[&str]) -> String {
 
 impl Call {
     /// The key that describes the job.
-    // rename-later: job_key
-    pub fn job(&self) -> String {
+    pub fn job_key(&self) -> String {
         join(&[&self.prefix, &self.session, "job"])
     }
 
     /// A key in which a node reports on the job, such as `ack` or `exit`.
-    // rename-later: node_key
-    pub fn of_node(&self, node: &str, what: &str) -> String {
+    pub fn node_key(&self, node: &str, what: &str) -> String {
         join(&[&self.prefix, &self.session, node, what])
     }
 

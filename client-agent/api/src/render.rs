@@ -115,7 +115,11 @@ impl Serialize for NoProxy {
 
 /// Adds a time in Unix milliseconds. Unknown times (0) are left out.
 pub fn time<S: SerializeStruct>(out: &mut S, name: &'static str, ms: u64) -> Result<(), S::Error> {
-    if ms == 0 { Ok(()) } else { out.serialize_field(name, TimeText::of(ms.saturating_mul(1_000_000)).as_str()) }
+    if ms == 0 {
+        Ok(())
+    } else {
+        out.serialize_field(name, TimeText::from_unix_nanos(ms.saturating_mul(1_000_000)).as_str())
+    }
 }
 
 /// A node in the catalog.

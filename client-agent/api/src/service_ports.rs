@@ -33,16 +33,14 @@ pub enum PortsError {
 }
 
 /// The port that a tag in a DNS name selects: `http.port` in `http.port.web.service.consul`.
-// rename-later: port_for_tag
-pub fn of_tag(service: &Service, tag: &str) -> Option<i32> {
+pub fn port_for_tag(service: &Service, tag: &str) -> Option<i32> {
     let name = tag.strip_suffix(".port")?;
     service.ports.iter().find(|port| port.name.eq_ignore_ascii_case(name)).map(|port| port.port)
 }
 
 /// Whether a tag in a DNS name (in lower case) matches a service: as one of its tags, or as the name of a port.
-// rename-later: matches_tag
-pub fn answers_to(service: &Service, tag: &str) -> bool {
-    service.tags.iter().any(|own| own.to_lowercase() == tag) || of_tag(service, tag).is_some()
+pub fn matches_tag(service: &Service, tag: &str) -> bool {
+    service.tags.iter().any(|own| own.to_lowercase() == tag) || port_for_tag(service, tag).is_some()
 }
 
 /// The default port of a service with these ports, and with `port` as its own.
@@ -97,7 +95,7 @@ mod tests {
             ("port", (false, None)),
             ("udp.port", (false, None)),
         ] {
-            assert_eq!((answers_to(&service, tag), of_tag(&service, tag)), expected, "{tag}");
+            assert_eq!((matches_tag(&service, tag), port_for_tag(&service, tag)), expected, "{tag}");
         }
     }
 

@@ -78,15 +78,14 @@ pub struct Sources {
     /// Failover between datacenters; `None`: off.
     pub failover: Option<Failover>,
     /// The tunnel to services of other datacenters; `None`: off.
-    // rename-later: tunnel
-    pub reach: Option<Tunnel>,
+    pub tunnel: Option<Tunnel>,
     /// The certificate of encrypted listeners.
     pub material: Option<Arc<Material>>,
 }
 
 impl From<Views> for Sources {
     fn from(views: Views) -> Self {
-        Self { views, failover: None, reach: None, material: None }
+        Self { views, failover: None, tunnel: None, material: None }
     }
 }
 
@@ -103,7 +102,7 @@ pub struct Dns {
 impl Dns {
     /// Binds all addresses over UDP and TCP, and answers queries until `stop`. Must be called inside the runtime.
     pub fn start(config: Config, sources: impl Into<Sources>, stop: CancellationToken) -> Result<Self, StartError> {
-        let Sources { views, failover, reach: tunnel, material } = sources.into();
+        let Sources { views, failover, tunnel, material } = sources.into();
         let listen = config.listen.clone();
         let mut encrypted = config.encrypted.clone();
         let setup = setup(config, tunnel)?;

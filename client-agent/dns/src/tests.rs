@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use causeway_agent::tunnel::{LocalPorts, Parts, Tunnel};
+use causeway_agent::tunnel::{LocalPorts, Tunnel, TunnelParts};
 use causeway_agent::views::fake::{Fake, instance};
 use causeway_agent::views::{Limits, Views};
 use causeway_proto::channel::Channel;
@@ -291,7 +291,7 @@ async fn a_virtual_name_is_missing_only_where_that_is_known() {
     let fake = catalog();
     let stop = CancellationToken::new();
     let views = Views::start(fake.channel(), "dc1".into(), Limits::default(), stop.clone());
-    let parts = Parts {
+    let parts = TunnelParts {
         views: views.clone(),
         channel: Channel::closed(Reason::Unreachable.status("test")),
         gateways: Arc::new(Vec::new),
@@ -301,7 +301,7 @@ async fn a_virtual_name_is_missing_only_where_that_is_known() {
         local_ports: Arc::new(LocalPorts::new),
     };
     let reach = Some(Tunnel::start(parts, stop.clone()));
-    let sources = Sources { views, failover: None, reach, material: None };
+    let sources = Sources { views, failover: None, tunnel: reach, material: None };
     let dns = Dns::start(config(), sources, stop.clone()).unwrap();
     for (name, code, reason) in [("web", ResponseCode::ServFail, Some(22)), ("nothing", ResponseCode::NXDomain, None)] {
         for _ in 0..2 {

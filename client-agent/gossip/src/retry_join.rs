@@ -13,8 +13,7 @@ use causeway_util::backoff;
 /// Delay after the first attempt. It doubles with each further one.
 pub const MIN_RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Longest delay between attempts in a small pool, unless `retry_interval` is longer.
-// rename-later: MAX_RETRY_DELAY
-pub const LONGEST_PAUSE: Duration = Duration::from_secs(30);
+pub const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
 /// Up to twice this number of live members, a pool is small. Each doubling adds as much to the longest delay, so that ten thousand members
 /// do not flood an address that is no longer in use. Pools that are apart find each other by the delays of the smaller one.
 const SMALL_POOL_MEMBERS: usize = 32;
@@ -61,8 +60,7 @@ impl JoinSchedule {
 
     /// Records an attempt, and returns the delay before the next one. `None`: no node was joined in the permitted number of attempts.
     /// `jitter`: from 0 to 1.
-    // rename-later: next_delay
-    pub fn pause(&mut self, has_joined: bool, members: &[Member], jitter: f64) -> Option<Duration> {
+    pub fn next_delay(&mut self, has_joined: bool, members: &[Member], jitter: f64) -> Option<Duration> {
         if has_joined && !self.has_joined {
             self.has_joined = true;
             self.attempts = 0;
@@ -77,10 +75,10 @@ impl JoinSchedule {
             // Many nodes may have started at once.
             let alive = members.iter().filter(|member| member.is_alive()).count();
             let pools = u32::try_from(alive / SMALL_POOL_MEMBERS).unwrap_or(u32::MAX).max(1);
-            longest = longest.max(LONGEST_PAUSE).saturating_mul(1 + pools.ilog2());
+            longest = longest.max(MAX_RETRY_DELAY).saturating_mul(1 + pools.ilog2());
             first = first.saturating_mul(pools).min(longest);
         }
-        Some(backoff::pause(first, longest, self.attempts, jitter))
+        Some(backoff::delay(first, longest, self.attempts, jitter))
     }
 }
 
@@ -137,12 +135,12 @@ mod tests {
     #[test]
     fn attempts_are_limited_until_the_first_join() {
         let mut schedule = schedule(3);
-        let mut delay = |has_joined| schedule.pause(has_joined, &[], 1.0);
+        let mut delay = |has_joined| schedule.next_delay(has_joined, &[], 1.0);
         let ms = |ms| Some(Duration::from_millis(ms));
         assert_eq!([delay(false), delay(false)], [ms(250), ms(500)]);
         assert_eq!([delay(true), delay(false), delay(false), delay(false)], [ms(250), ms(500), ms(1000), ms(2000)]);
         let mut lonely = self::schedule(3);
-        assert_eq!([false; 3].map(|joined| lonely.pause(joined, &[], 1.0)), [ms(250), ms(500), None]);
+        assert_eq!([false; 3].map(|joined| lonely.next_delay(joined, &[], 1.0)), [ms(250), ms(500), None]);
     }
 
     #[test]
@@ -150,7 +148,7 @@ mod tests {
         let longest = |interval: u64, alive: usize, has_joined: bool| {
             let mut schedule = JoinSchedule::new(Duration::from_secs(interval), 0);
             let members = vec![member(1, MemberStatus::Alive); alive];
-            (0..100).map(|_| schedule.pause(has_joined, &members, 1.0).unwrap()).max().unwrap().as_secs()
+            (0..100).map(|_| schedule.next_delay(has_joined, &members, 1.0).unwrap()).max().unwrap().as_secs()
         };
         assert_eq!([longest(10, 1, false), longest(10, 1, true), longest(10, 63, true)], [10, 30, 30]);
         assert_eq!([longest(10, 64, true), longest(10, 10_000, true), longest(60, 1, true)], [60, 270, 60]);

@@ -455,7 +455,7 @@ async fn accept(link: Arc<Link>, listener: TcpListener, tracker: Tasks) {
                 // The peer has not proved to have a key yet. On loopback, many nodes share one address.
                 let own = from == Ipv4Addr::LOCALHOST || from == Ipv6Addr::LOCALHOST;
                 let each = if own { MAX_CONNECTIONS } else { MAX_CONNECTIONS_PER_ADDRESS };
-                let Some(quota) = quotas.take(from, 1, each, MAX_CONNECTIONS) else {
+                let Some(quota) = quotas.try_reserve(from, 1, each, MAX_CONNECTIONS) else {
                     link.counters.refused_connections.fetch_add(1, Relaxed);
                     causeway_rpc::serve::dropped_at_limit("gossip", "concurrent connections", Some(from));
                     continue;

@@ -15,7 +15,7 @@ use causeway_api::filter_fields::Shape;
 use causeway_api::render::{Rendering, Seq};
 use causeway_proto::access::{self, Access, Authorizer, Permission, TokenKind};
 use causeway_proto::channel::Channel;
-use causeway_proto::meta::{ResponseMeta, Consistency, MAX_WAIT, Meta};
+use causeway_proto::meta::{Consistency, MAX_WAIT, Meta, ResponseMeta};
 use causeway_proto::rejection::Reason;
 use causeway_proto::trace::Trace;
 use causeway_proto::{member, registration};
@@ -108,7 +108,7 @@ impl Call<'_> {
 
     /// The client's token, else the agent's default token.
     fn or_default(&self, token: Option<String>) -> Option<String> {
-        let default = || self.ctx.tokens.as_ref()?.tokens.of(TokenKind::Default).map(|token| token.to_string());
+        let default = || self.ctx.tokens.as_ref()?.tokens.get(TokenKind::Default).map(|token| token.to_string());
         token.or_else(default)
     }
 
@@ -116,7 +116,7 @@ impl Call<'_> {
     /// drops the fields that it does not know, without an error.
     pub(crate) fn require_level(&self, meta: &Meta, level: u32) -> Result<(), Failure> {
         let members = self.ctx.members.members();
-        match member::earlier(&members, level).filter(|_| meta.datacenter.is_none()) {
+        match member::server_below_level(&members, level).filter(|_| meta.datacenter.is_none()) {
             None => Ok(()),
             Some(server) => Err(Failure::internal(format!(
                 "this needs feature level {level} of all servers, and {} runs an earlier release: upgrade it",
@@ -139,7 +139,9 @@ impl Call<'_> {
     {
         let Some(reduced) = reduce(&request) else { return Ok((write(request).await?, None)) };
         let members = self.ctx.members.members();
-        let reason = match member::earlier(&members, registration::LEVEL).filter(|_| meta.datacenter.is_none()) {
+        let reason = match member::server_below_level(&members, registration::FEATURE_LEVEL)
+            .filter(|_| meta.datacenter.is_none())
+        {
             // As leader it would drop the fields without an error.
             Some(server) => format!("{} runs an earlier release: upgrade it", server.name),
             // A server that is down may return with its earlier release, and this agent does not know the servers of other datacenters.
@@ -287,7 +289,7 @@ impl Call<'_> {
     /// lead nowhere.
     pub(crate) fn tunnel(&self) -> Option<&Tunnel> {
         let is_here = self.from.is_none_or(|from| from.to_canonical().is_loopback());
-        self.ctx.reach.as_ref().filter(|_| is_here)
+        self.ctx.tunnel.as_ref().filter(|_| is_here)
     }
 
     /// [`Self::rendering`] for the instances of one service, with its virtual address if it has one. `any`: whether it has instances.
@@ -366,7 +368,7 @@ where
     };
     match tokio::time::timeout(deadline, call).await {
         Ok(Ok(response)) => {
-            let answer = ResponseMeta::of(&response);
+            let answer = ResponseMeta::from_response(&response);
             Ok((response.into_inner(), answer))
         }
         Ok(Err(status)) => Err(Failure::from_status(&status, meta.datacenter.is_some())),

@@ -22,7 +22,7 @@ use causeway_proto::health::{self};
 use causeway_proto::kv::kv_server::{Kv, KvServer};
 use causeway_proto::kv::{self, Entry, Verb};
 use causeway_proto::member::{Member, MemberStatus, Members, tag};
-use causeway_proto::meta::{ResponseMeta, Meta};
+use causeway_proto::meta::{Meta, ResponseMeta};
 use causeway_proto::registration;
 use causeway_proto::rejection::{NO_PATH, Reason};
 use causeway_proto::services::Services;
@@ -195,7 +195,7 @@ impl Catalog for Servers {
 
     async fn register(&self, r: Request<catalog::RegisterRequest>) -> Result<Response<catalog::WriteReply>, Status> {
         self.note(&r)?;
-        self.must_be_known(registration::says_more(r.get_ref()))?;
+        self.must_be_known(registration::needs_feature_level_3(r.get_ref()))?;
         self.registered.lock().unwrap().push(r.into_inner());
         Ok(self.answer(catalog::WriteReply { index: 61 }))
     }
@@ -400,7 +400,7 @@ impl Sessions for Servers {
 impl Txn for Servers {
     async fn apply(&self, r: Request<txn::TxnRequest>) -> Result<Response<txn::TxnReply>, Status> {
         self.note(&r)?;
-        self.must_be_known(registration::registers_more(r.get_ref()))?;
+        self.must_be_known(registration::txn_needs_feature_level_3(r.get_ref()))?;
         let entry = Entry { key: "t1".into(), create_index: 77, modify_index: 77, ..Entry::default() };
         let results = vec![
             txn::Result { result: Some(txn::result::Result::Kv(entry.clone())) },
@@ -424,7 +424,7 @@ impl causeway_proto::status::status_server::Status for Servers {
     async fn exports(&self, r: Request<status::ExportsRequest>) -> Result<Response<status::ExportsReply>, Status> {
         self.note(&r)?;
         let rule = status::ExportRule {
-            site: "dc2".into(),
+            datacenter: "dc2".into(),
             services: vec!["web".into()],
             kv: vec![String::new()],
             operations: vec!["read".into()],
@@ -715,7 +715,7 @@ pub(crate) fn context(servers: &Servers) -> (Context, Arc<FakeRegistry>) {
         views: Some(Arc::new(FakeViews)),
         events: causeway_agent::events::fake::agent(&causeway_agent::events::fake::Echo::new()),
         failover: None,
-        reach: None,
+        tunnel: None,
         federation: None,
         info: Arc::new(info),
         reload: Arc::new(|| Box::pin(async { Ok(()) })),
@@ -733,7 +733,7 @@ pub(crate) fn context(servers: &Servers) -> (Context, Arc<FakeRegistry>) {
         notice: Arc::default(),
         access: Access::default(),
         monitor: None,
-        kept: ResponseCache::default(),
+        response_cache: ResponseCache::default(),
         body_limits: BodyLimits::default(),
         large_reads: None,
         web_ui: None,

@@ -760,7 +760,7 @@ async fn registrations_are_reduced_beside_servers_of_an_earlier_release() {
             assert_eq!(has_notice, expected && more, "{body}");
         }
         let sent = agent.servers.registered.lock().unwrap();
-        let more: Vec<bool> = sent.iter().map(causeway_proto::registration::says_more).collect();
+        let more: Vec<bool> = sent.iter().map(causeway_proto::registration::needs_feature_level_3).collect();
         assert_eq!(more, [!expected, !expected, false]);
     }
 }
@@ -786,7 +786,7 @@ async fn registrations_are_reduced_where_the_leader_refuses_them() {
         assert!(answer.header("x-causeway-notice").contains("s9 knows 1: upgrade it, then register again"), "{path}");
     }
     let sent = agent.servers.registered.lock().unwrap();
-    let more: Vec<bool> = sent.iter().map(causeway_proto::registration::says_more).collect();
+    let more: Vec<bool> = sent.iter().map(causeway_proto::registration::needs_feature_level_3).collect();
     assert_eq!(more, [false, false]);
 }
 

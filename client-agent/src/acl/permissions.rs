@@ -106,7 +106,7 @@ impl TokenState {
         let Self::Valid(all) = self else { return false };
         [&all.here, &all.others].into_iter().chain(all.named.values()).all(|authorizer| {
             let reads = |name| authorizer.service(name, Access::Read);
-            authorizer.reads_all(Kind::Node) && service.map_or_else(|| authorizer.reads_all(Kind::Service), reads)
+            authorizer.can_read_all(Kind::Node) && service.map_or_else(|| authorizer.can_read_all(Kind::Service), reads)
         })
     }
 }

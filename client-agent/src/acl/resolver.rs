@@ -89,7 +89,7 @@ impl Acls {
         let inner = &*self.0;
         let key = key(secret);
         // Compares digests, so that timing reveals nothing of the secret.
-        let own = inner.settings.tokens.of(TokenKind::Recovery);
+        let own = inner.settings.tokens.get(TokenKind::Recovery);
         if let (Some(own), Some(_)) = (own, secret)
             && digest(&SHA256, own.as_bytes()).as_ref() == key
         {
@@ -131,7 +131,7 @@ impl Acls {
                 self.remember(key, CacheEntry { identity: identity.clone(), at: now, until: until.flatten() });
                 identity
             }
-            Err(status) if Reason::of(&status) == Reason::Denied => {
+            Err(status) if Reason::from_status(&status) == Reason::Denied => {
                 let reason =
                     if is_acl_not_bootstrapped(&status) { AclError::NotBootstrapped } else { AclError::NotFound };
                 self.remember(key, CacheEntry { identity: Err(reason.clone()), at: Instant::now(), until: None });
@@ -142,7 +142,7 @@ impl Acls {
                 let holds =
                     |entry: &&CacheEntry| settings.down == DownPolicy::Extend || entry.at.elapsed() < settings.ttl;
                 let cached = self.cache().get(&key).filter(holds).and_then(|entry| entry.identity.clone().ok());
-                cached.ok_or_else(|| AclError::Unanswered(Reason::of(&status), status.message().to_owned()))
+                cached.ok_or_else(|| AclError::Unanswered(Reason::from_status(&status), status.message().to_owned()))
             }
         }
     }
@@ -175,7 +175,7 @@ impl Acls {
         let mut client = AclClient::new(self.0.channel.clone());
         match client.resolve(meta.request(ResolveRequest::default())).await {
             // A follower may not have a new token yet.
-            Err(status) if Reason::of(&status) == Reason::Denied => {
+            Err(status) if Reason::from_status(&status) == Reason::Denied => {
                 // If it was deleted instead, the cache must not stand in for a leader that does not answer.
                 if !is_acl_not_bootstrapped(&status) {
                     self.cache().remove(&key(secret));

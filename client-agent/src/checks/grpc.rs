@@ -41,7 +41,7 @@ enum GrpcError {
 /// Checks `host:port` or `host:port/service`. Passing if the status is `SERVING`.
 pub(super) async fn run(target: &str, with: &CheckTls, tls: &Tls) -> Outcome {
     let (address, service) = target.split_once('/').unwrap_or((target, ""));
-    match query_health(address, service, with.on.then_some((tls, with))).await {
+    match query_health(address, service, with.enabled.then_some((tls, with))).await {
         Ok(SERVING) => Outcome::new(Status::Passing, format!("gRPC check {target}: success")),
         Ok(status) => {
             let name = match status {

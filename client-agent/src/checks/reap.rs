@@ -7,8 +7,7 @@ use crate::registry::Local;
 /// Minimum time a check must have been critical, as in Consul.
 pub const MIN_CRITICAL_TIME: Duration = Duration::from_secs(60);
 /// Interval of the search, as in Consul.
-// rename-later: REAP_INTERVAL
-pub const EVERY: Duration = Duration::from_secs(30);
+pub const REAP_INTERVAL: Duration = Duration::from_secs(30);
 
 /// IDs of the services to deregister now, each with the decisive check.
 pub fn due(local: &Local, minimum: Duration, now: Instant) -> Vec<(String, String)> {

@@ -69,7 +69,7 @@ impl Settings {
             output_max_size: 0,
             docker: PathBuf::from("/var/run/docker.sock"),
             at_once: 128,
-            reap_every: reap::EVERY,
+            reap_every: reap::REAP_INTERVAL,
             reap_minimum: reap::MIN_CRITICAL_TIME,
         }
     }
@@ -311,7 +311,7 @@ impl Runner {
                 run_once(&definition, &context).await
             });
             self.runs.insert(handle.id(), (run, handle));
-            self.job.queued(self.runs.len() as u64);
+            self.job.set_queue_len(self.runs.len() as u64);
         }
     }
 
@@ -322,8 +322,8 @@ impl Runner {
             Err(error) => (error.id(), Outcome::critical("the check failed inside the agent; see the agent's log")),
         };
         let Some((run, _)) = self.runs.remove(&id) else { return };
-        self.job.ran(Instant::now().into_std());
-        self.job.queued(self.runs.len() as u64);
+        self.job.record_success(Instant::now().into_std());
+        self.job.set_queue_len(self.runs.len() as u64);
 
         let check_id = run.id.clone();
         let is_awaited = self.waiting.contains_key(&check_id);
@@ -386,7 +386,7 @@ async fn run_once(definition: &CheckDefinition, context: &Context) -> Outcome {
             (timeout(within, tcp::run(address, tls, &in_use)).await, tcp::dial_timeout(address))
         }
         CheckKind::H2Ping { address, tls } => {
-            let with = tls.on.then_some((&*in_use, tls.skip_verify));
+            let with = tls.enabled.then_some((&*in_use, tls.skip_verify));
             let run = h2ping::run(address, with, &tls.server_name);
             (timeout(within, run).await, format!("HTTP2 ping failed: dial tcp {address}: i/o timeout"))
         }

@@ -11,7 +11,7 @@ use crate::registry::{CheckTls, Status};
 pub(super) async fn run(address: &str, with: &CheckTls, tls: &Tls) -> Outcome {
     let result = match TcpStream::connect(address).await {
         Err(error) => Err(ConnectError::dial(address, error)),
-        Ok(_) if !with.on => Ok(()),
+        Ok(_) if !with.enabled => Ok(()),
         Ok(tcp) => match tls.server_name(&with.server_name, address) {
             Err(error) => Err(error.into()),
             Ok(name) => {

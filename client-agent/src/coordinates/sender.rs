@@ -18,8 +18,14 @@ const UPDATE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Sends this node's coordinate to the servers behind `channel` from time to time, until `stop`. Returns at once if coordinates are
 /// disabled.
-// rename-later: send_updates
-pub async fn tell(channel: Channel, gossip: Gossip, node: String, token: Secret, pace: Pace, stop: CancellationToken) {
+pub async fn send_updates(
+    channel: Channel,
+    gossip: Gossip,
+    node: String,
+    token: Secret,
+    pace: Pace,
+    stop: CancellationToken,
+) {
     let mut last_sent = None;
     while let Some(coord) = gossip.coordinate() {
         let members = gossip.members().borrow().len();

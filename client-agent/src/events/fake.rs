@@ -11,14 +11,13 @@ use super::*;
 /// Replaces gossip: every fired event is received.
 #[derive(Debug)]
 pub struct Echo {
-    // rename-later: received
-    pub heard: broadcast::Sender<Arc<Event>>,
+    pub received: broadcast::Sender<Arc<Event>>,
     pub fired: Mutex<Vec<Event>>,
 }
 
 impl Echo {
     pub fn new() -> Arc<Self> {
-        Arc::new(Self { heard: broadcast::Sender::new(16), fired: Mutex::default() })
+        Arc::new(Self { received: broadcast::Sender::new(16), fired: Mutex::default() })
     }
 }
 
@@ -33,7 +32,7 @@ impl EventBroadcaster for Echo {
                 fired.push(event.clone());
                 fired.len() as u64
             };
-            let _ = self.heard.send(Arc::new(Event { ltime, ..event }));
+            let _ = self.received.send(Arc::new(Event { ltime, ..event }));
             Ok(())
         })
     }
@@ -43,5 +42,5 @@ impl EventBroadcaster for Echo {
 pub fn agent(echo: &Arc<Echo>) -> Events {
     let tags = vec!["v1".to_owned()];
     let meant: receiver::Services = Arc::new(move |filters| filters.take("s1", [("web-1", tags.as_slice())]));
-    Events::start_with(echo.clone(), echo.heard.subscribe(), meant, CancellationToken::new())
+    Events::start_with(echo.clone(), echo.received.subscribe(), meant, CancellationToken::new())
 }

@@ -6,8 +6,7 @@ use std::sync::Arc;
 use super::Event;
 
 /// Number of events kept, as in Consul.
-// rename-later: MAX_EVENTS
-pub const KEPT: usize = 256;
+pub const MAX_EVENTS: usize = 256;
 
 /// The latest events for this agent, oldest first.
 #[derive(Debug, Default)]
@@ -21,7 +20,7 @@ pub fn index(event: &Event) -> u64 {
 impl Ring {
     /// Adds an event, in place of the oldest one if the buffer is full.
     pub fn push(&mut self, event: Arc<Event>) {
-        if self.0.len() >= KEPT {
+        if self.0.len() >= MAX_EVENTS {
             self.0.pop_front();
         }
         self.0.push_back(event);

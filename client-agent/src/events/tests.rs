@@ -7,7 +7,7 @@ use causeway_proto::event::{Event as Message, FireRequest};
 use causeway_proto::rejection::Reason;
 
 use super::fake::{Echo, agent};
-use super::ring::{KEPT, index};
+use super::ring::{MAX_EVENTS, index};
 use super::*;
 
 fn event(id: u128, name: &str) -> Event {
@@ -33,9 +33,9 @@ fn the_ring_keeps_the_latest() {
         ring.push(Arc::new(event(id, if id % 2 == 0 { "even" } else { "odd" })));
     }
     let (all, last) = ring.list("");
-    assert_eq!((all.len(), all[0].id, last), (KEPT, 45, 300));
+    assert_eq!((all.len(), all[0].id, last), (MAX_EVENTS, 45, 300));
     let (odd, last) = ring.list("odd");
-    assert_eq!((odd.len(), odd[0].id, last), (KEPT / 2, 45, 299));
+    assert_eq!((odd.len(), odd[0].id, last), (MAX_EVENTS / 2, 45, 299));
     assert_eq!(ring.list("od"), (Vec::new(), 1));
 }
 
@@ -113,7 +113,7 @@ async fn only_what_is_meant_for_the_node_is_kept() {
         (9, "last", "", "", 1),
     ] {
         let event = Event { node_filter: node.into(), service_filter: service.into(), version, ..event(id, name) };
-        echo.heard.send(Arc::new(event)).unwrap();
+        echo.received.send(Arc::new(event)).unwrap();
     }
 
     assert_eq!(names(&events, 4).await, ["all", "node", "service", "last"]);
@@ -139,7 +139,7 @@ async fn another_datacenter_fires_through_the_channel() {
         (Some(Message { payload: vec![0; 500], ..message.clone() }), Reason::Refused),
     ] {
         let refused = client.fire(FireRequest { event: bad.clone() }).await.unwrap_err();
-        assert_eq!(Reason::of(&refused), reason, "{bad:?}");
+        assert_eq!(Reason::from_status(&refused), reason, "{bad:?}");
     }
     assert_eq!(echo.fired.lock().unwrap().len(), 1);
 }

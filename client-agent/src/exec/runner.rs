@@ -101,7 +101,7 @@ impl Dependencies {
     /// Reads the job from any server first, since all agents read it at once, then from the leader if that server does not have
     /// it yet.
     async fn job(&self, call: &Call) -> Result<Job, JobError> {
-        let key = call.job();
+        let key = call.job_key();
         for consistency in [Consistency::Stale, Consistency::Default] {
             let meta = Meta { consistency, ..Meta::default() };
             let mut client = KvClient::new(self.channel.clone());
@@ -117,7 +117,7 @@ impl Dependencies {
 
     /// Writes one of the node's keys, which fails once the job's session has ended.
     async fn write(&self, call: &Call, what: &str, value: Vec<u8>) -> Result<(), JobError> {
-        let key = call.of_node(&self.node, what);
+        let key = call.node_key(&self.node, what);
         let request = ApplyRequest {
             verb: Verb::Lock.into(),
             key: key.clone(),
@@ -130,7 +130,7 @@ impl Dependencies {
         match timeout(RPC_TIMEOUT, client.apply(Meta::default().request(request))).await {
             Err(_) => Err(failed("no answer in time".to_owned())),
             // The only rule that can refuse this lock is the end of the session.
-            Ok(Err(status)) if Reason::of(&status) == Reason::Refused => Err(JobError::Over(key)),
+            Ok(Err(status)) if Reason::from_status(&status) == Reason::Refused => Err(JobError::Over(key)),
             Ok(Err(status)) => Err(failed(status.message().to_owned())),
             Ok(Ok(reply)) if reply.get_ref().done => Ok(()),
             Ok(Ok(_)) => Err(JobError::Over(key)),

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use causeway_proto::config::{Entry, Imports};
-use causeway_proto::imports::takes;
+use causeway_proto::imports::is_imported;
 use causeway_util::duration;
 
-use super::Site;
+use super::KnownDatacenter;
 
 /// Default time for which a preferred datacenter must be healthy before it answers again.
 pub const DEFAULT_HYSTERESIS: Duration = Duration::from_secs(10);
@@ -67,7 +67,7 @@ impl Definition {
     /// datacenters. `takes`: whether one may answer for the service.
     pub fn candidates(
         &self,
-        datacenters: &[Site],
+        datacenters: &[KnownDatacenter],
         own: &str,
         takes: impl Fn(&str) -> bool,
     ) -> Vec<(Arc<str>, u64, bool)> {
@@ -134,9 +134,8 @@ impl Definitions {
     }
 
     /// Whether a datacenter may answer for a service of this one.
-    // rename-later: is_imported
-    pub fn takes(&self, datacenter: &str, service: &str) -> bool {
-        takes(self.imports.as_ref(), datacenter, service)
+    pub fn is_imported(&self, datacenter: &str, service: &str) -> bool {
+        is_imported(self.imports.as_ref(), datacenter, service)
     }
 
     /// Whether there are no rules.
@@ -167,8 +166,8 @@ mod tests {
         Some(Failover { datacenters: dcs.iter().map(|dc| (*dc).to_owned()).collect(), nearest })
     }
 
-    fn site(dc: &str, rtt_us: Option<u64>, linked: bool) -> Site {
-        Site { datacenter: dc.into(), rtt_us, linked }
+    fn site(dc: &str, rtt_us: Option<u64>, linked: bool) -> KnownDatacenter {
+        KnownDatacenter { datacenter: dc.into(), rtt_us, linked }
     }
 
     #[test]

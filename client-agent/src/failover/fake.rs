@@ -7,7 +7,7 @@ use causeway_proto::config::{Entry, Failover as Definition, ServiceResolver};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use super::{Failover, FailoverQuery, Selection, Site};
+use super::{Failover, FailoverQuery, KnownDatacenter, Selection};
 use crate::views::fake::{Fake, check, instance};
 use crate::views::{Limits, Views};
 
@@ -20,8 +20,8 @@ pub struct Stage {
     _stop: tokio_util::sync::DropGuard,
 }
 
-pub fn site(dc: &str, rtt_us: u64) -> Site {
-    Site { datacenter: dc.into(), rtt_us: Some(rtt_us), linked: true }
+pub fn site(dc: &str, rtt_us: u64) -> KnownDatacenter {
+    KnownDatacenter { datacenter: dc.into(), rtt_us: Some(rtt_us), linked: true }
 }
 
 pub fn entry(name: &str, dcs: &[&str], nearest: bool, hysteresis: &str) -> Entry {
@@ -48,7 +48,7 @@ pub fn plain(name: &str) -> FailoverQuery<'_> {
 }
 
 pub fn at(selection: &Selection) -> &str {
-    selection.site.as_deref().unwrap_or("own")
+    selection.datacenter.as_deref().unwrap_or("own")
 }
 
 impl Stage {

@@ -77,11 +77,9 @@ impl Availability {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Candidate {
     /// The datacenter; `None`: the own.
-    // rename-later: datacenter
-    pub site: Option<Arc<str>>,
+    pub datacenter: Option<Arc<str>>,
     /// Whether it has a suitable instance.
-    // rename-later: availability
-    pub fit: Availability,
+    pub availability: Availability,
     /// Lower is preferred. The own datacenter precedes all others.
     pub cost: u64,
 }
@@ -101,7 +99,7 @@ pub struct Machine {
 /// Whether `a` is preferred to `b`. Round trip times must differ by a tenth and a millisecond, so that datacenters at similar
 /// distances do not alternate.
 fn is_better(a: &Candidate, b: &Candidate, measured: bool) -> bool {
-    match (&a.site, &b.site) {
+    match (&a.datacenter, &b.datacenter) {
         (_, None) => false,
         (None, Some(_)) => true,
         (Some(_), Some(_)) if measured => a.cost.saturating_add(a.cost / 10).saturating_add(1000) < b.cost,
@@ -130,19 +128,22 @@ impl Machine {
         measured: bool,
         candidates: &[Candidate],
     ) -> Option<Instant> {
-        let order = |c: &&Candidate| (c.fit != Availability::Yes, c.site.is_some(), c.cost);
-        let best = candidates.iter().filter(|c| c.fit != Availability::No).min_by_key(order).map(|best| {
-            let shared = candidates.iter().find(|c| c.site.is_some() && c.site == self.shared && c.fit == best.fit);
-            shared.filter(|shared| best.site.is_some() && !is_better(best, shared, measured)).unwrap_or(best)
+        let order = |c: &&Candidate| (c.availability != Availability::Yes, c.datacenter.is_some(), c.cost);
+        let best = candidates.iter().filter(|c| c.availability != Availability::No).min_by_key(order).map(|best| {
+            let shared = candidates
+                .iter()
+                .find(|c| c.datacenter.is_some() && c.datacenter == self.shared && c.availability == best.availability);
+            shared.filter(|shared| best.datacenter.is_some() && !is_better(best, shared, measured)).unwrap_or(best)
         });
 
-        let current = candidates.iter().find(|c| c.site == self.current);
+        let current = candidates.iter().find(|c| c.datacenter == self.current);
         let stays = match current {
             _ if !self.has_decided => None,
             // Current data wins over old data. Old data of the current datacenter is used only if there is nothing better.
             Some(c)
-                if c.fit == Availability::Yes
-                    || (c.fit == Availability::Old && best.is_none_or(|b| b.fit == Availability::Old)) =>
+                if c.availability == Availability::Yes
+                    || (c.availability == Availability::Old
+                        && best.is_none_or(|b| b.availability == Availability::Old)) =>
             {
                 Some(c)
             }
@@ -152,19 +153,19 @@ impl Machine {
         self.has_decided = true;
         let Some(current) = stays else {
             self.better_since.clear();
-            self.current = best.and_then(|c| c.site.clone());
+            self.current = best.and_then(|c| c.datacenter.clone());
             // Starts the hysteresis of preferred datacenters.
-            let current = candidates.iter().find(|c| c.site == self.current)?;
+            let current = candidates.iter().find(|c| c.datacenter == self.current)?;
             return self.track_preferred(now, hysteresis, measured, candidates, current);
         };
 
         let wakeup = self.track_preferred(now, hysteresis, measured, candidates, current);
         let due = |c: &&Candidate| {
-            let since = self.better_since.get(&c.site);
+            let since = self.better_since.get(&c.datacenter);
             since.is_some_and(|since| now.saturating_duration_since(*since) >= hysteresis)
         };
         if let Some(next) = candidates.iter().filter(due).min_by_key(order) {
-            self.current = next.site.clone();
+            self.current = next.datacenter.clone();
             return self.track_preferred(now, hysteresis, measured, candidates, next);
         }
 
@@ -182,8 +183,8 @@ impl Machine {
     ) -> Option<Instant> {
         let better: Vec<_> = candidates
             .iter()
-            .filter(|c| c.fit == Availability::Yes && is_better(c, current, measured))
-            .map(|c| &c.site)
+            .filter(|c| c.availability == Availability::Yes && is_better(c, current, measured))
+            .map(|c| &c.datacenter)
             .collect();
         self.better_since.retain(|datacenter, _| better.contains(&datacenter));
         for datacenter in better {
@@ -196,10 +197,13 @@ impl Machine {
     /// product never calls it.
     pub fn check_invariants(&self, now: Instant, candidates: &[Candidate]) {
         let availability_of = |datacenter: &Option<Arc<str>>| {
-            candidates.iter().find(|candidate| candidate.site == *datacenter).map(|candidate| candidate.fit)
+            candidates
+                .iter()
+                .find(|candidate| candidate.datacenter == *datacenter)
+                .map(|candidate| candidate.availability)
         };
 
-        match candidates.iter().map(|candidate| candidate.fit).max() {
+        match candidates.iter().map(|candidate| candidate.availability).max() {
             None | Some(Availability::No) => {
                 assert_eq!(self.current, None, "another datacenter serves, though none has an instance");
             }
@@ -230,9 +234,12 @@ mod tests {
     }
 
     fn candidates(own: Availability, others: &[(&str, Availability, u64)]) -> Vec<Candidate> {
-        let others =
-            others.iter().map(|(dc, fit, cost)| Candidate { site: Some(Arc::from(*dc)), fit: *fit, cost: *cost });
-        std::iter::once(Candidate { site: None, fit: own, cost: 0 }).chain(others).collect()
+        let others = others.iter().map(|(dc, fit, cost)| Candidate {
+            datacenter: Some(Arc::from(*dc)),
+            availability: *fit,
+            cost: *cost,
+        });
+        std::iter::once(Candidate { datacenter: None, availability: own, cost: 0 }).chain(others).collect()
     }
 
     fn at(machine: &Machine) -> &str {
@@ -381,14 +388,14 @@ mod tests {
                 let wakeup = m.step(now, HYSTERESIS, measured, &view);
                 m.check_invariants(now, &view);
 
-                let chosen = view.iter().find(|s| s.site.as_ref() == m.current()).unwrap();
-                let best = view.iter().map(|s| s.fit).max().unwrap();
+                let chosen = view.iter().find(|s| s.datacenter.as_ref() == m.current()).unwrap();
+                let best = view.iter().map(|s| s.availability).max().unwrap();
                 assert!(
-                    chosen.fit == best || best == Availability::No,
+                    chosen.availability == best || best == Availability::No,
                     "seed {seed} step {step}: {chosen:?} of {view:?}"
                 );
 
-                let before_fit = view.iter().find(|s| s.site == before).unwrap().fit;
+                let before_fit = view.iter().find(|s| s.datacenter == before).unwrap().availability;
                 let came_home =
                     step > 0 && before.is_some() && m.current().is_none() && before_fit == Availability::Yes;
                 if came_home {

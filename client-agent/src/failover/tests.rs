@@ -19,12 +19,12 @@ use crate::views::fake::instance;
 async fn nothing_defined_stays_here() {
     let s = stage();
     let selection = s.decide(plain("web")).await;
-    assert_eq!((at(&selection), selection.turn), ("own", None));
+    assert_eq!((at(&selection), selection.change_count), ("own", None));
     assert!(s.views.is_empty(), "no view is opened for it");
     let guard = selection.guard.unwrap();
-    assert!(guard.holds());
+    assert!(guard.is_valid());
     s.failover.define(&[entry("web", &[], true, "")]);
-    assert!(!guard.holds(), "what was kept is decided anew");
+    assert!(!guard.is_valid(), "what was kept is decided anew");
 }
 
 #[tokio::test]
@@ -32,7 +32,7 @@ async fn the_nearest_takes_over_and_gives_back() {
     let s = stage();
     s.failover.define(&[entry("web", &[], true, "300ms")]);
     let selection = s.decide(plain("web")).await;
-    assert_eq!((at(&selection), selection.turn), ("own", Some(0)));
+    assert_eq!((at(&selection), selection.change_count), ("own", Some(0)));
     // Meanwhile the views of the other datacenters stay open.
     let end = Instant::now() + TEST_TIMEOUT;
     while s.views.peek_service("dc3", "web").is_none() || s.views.peek_service("dc2", "web").is_none() {
@@ -43,7 +43,7 @@ async fn the_nearest_takes_over_and_gives_back() {
 
     s.set("dc1", 81, "critical");
     s.until(plain("web"), "dc3").await;
-    assert!(!selection.guard.unwrap().holds());
+    assert!(!selection.guard.unwrap().is_valid());
     // It takes over again only after the hysteresis.
     let back = Instant::now();
     s.set("dc1", 81, "passing");
@@ -71,7 +71,7 @@ async fn a_lookup_fails_over_when_no_instance_suits_it() {
     assert_eq!(at(&s.decide(FailoverQuery { tags: &tags, ..plain("web") }).await), "dc2");
     // A service that exists nowhere stays here, and no choice is kept for it.
     let selection = s.decide(plain("none")).await;
-    assert_eq!((at(&selection), selection.turn), ("own", None));
+    assert_eq!((at(&selection), selection.change_count), ("own", None));
     assert!(selection.guard.is_none());
     // It exists only elsewhere.
     s.fake.put("dc2", instance("n2", "10.0.0.2", "d", "db", 5432));
@@ -114,8 +114,8 @@ async fn services_that_others_answer_for_are_listed() {
     s.set("dc1", 81, "critical");
     s.until(plain("web"), "dc3").await;
     s.until(plain("db"), "own").await;
-    let shown = s.failover.elsewhere(Instant::now() + TEST_TIMEOUT).await;
-    assert_eq!((shown.found, shown.unasked), (vec![("web".to_owned(), Arc::from("dc3"))], vec![]));
+    let shown = s.failover.remote_services(Instant::now() + TEST_TIMEOUT).await;
+    assert_eq!((shown.found, shown.unchecked), (vec![("web".to_owned(), Arc::from("dc3"))], vec![]));
 }
 
 /// However often the report is requested, it opens views of other datacenters only for a limited number of services.
@@ -127,15 +127,15 @@ async fn looking_at_failover_leaves_other_datacenters_alone() {
     for (name, port) in names.iter().zip(1000..) {
         s.fake.put("dc2", instance("n1", "10.0.0.1", name, name, port));
     }
-    let open = || names.iter().filter(|name| !matches!(s.views.look_service("dc2", name), Lookup::Cold)).count();
+    let open = || names.iter().filter(|name| !matches!(s.views.cached_service("dc2", name), Lookup::Cold)).count();
     for _ in 0..3 {
-        let shown = s.failover.elsewhere(Instant::now() + TEST_TIMEOUT).await;
-        assert_eq!((shown.found.len(), shown.unasked.len(), open()), (32, 68, 32));
+        let shown = s.failover.remote_services(Instant::now() + TEST_TIMEOUT).await;
+        assert_eq!((shown.found.len(), shown.unchecked.len(), open()), (32, 68, 32));
         s.failover.reevaluate(Instant::now());
     }
     // A service that was looked up is always reported.
     s.until(plain("s99"), "dc2").await;
-    let shown = s.failover.elsewhere(Instant::now() + TEST_TIMEOUT).await;
+    let shown = s.failover.remote_services(Instant::now() + TEST_TIMEOUT).await;
     assert!(shown.found.iter().any(|(name, site)| name == "s99" && **site == *"dc2"), "{shown:?}");
 }
 
@@ -146,7 +146,7 @@ async fn a_datacenter_that_did_not_answer_yet_may_take_over() {
     s.failover.define(&[entry("web", &["dc2"], false, "0s")]);
     s.fake.hold(Some("dc2"));
     let selection = s.decide(plain("web")).await;
-    assert_eq!((at(&selection), selection.turn), ("own", Some(0)));
+    assert_eq!((at(&selection), selection.change_count), ("own", Some(0)));
     s.set("dc1", 81, "critical");
     let index = *s.fake.version.borrow();
     s.views.wait_for_service("dc1", "web", |live| live.index >= index).await;
@@ -184,11 +184,11 @@ async fn a_waiter_is_woken_by_a_change() {
     s.failover.define(&[entry("web", &["dc2"], false, "0s")]);
     let selection = s.decide(plain("web")).await;
     let failover = s.failover.clone();
-    let waiting = tokio::spawn(async move { failover.moved(plain("web"), &selection).await });
+    let waiting = tokio::spawn(async move { failover.wait_for_change(plain("web"), &selection).await });
     s.set("dc1", 81, "critical");
     s.until(plain("web"), "dc2").await;
     tokio::time::timeout(TEST_TIMEOUT, waiting).await.unwrap().unwrap();
     let selection = s.decide(plain("web")).await;
     s.failover.define(&[]);
-    tokio::time::timeout(TEST_TIMEOUT, s.failover.moved(plain("web"), &selection)).await.unwrap();
+    tokio::time::timeout(TEST_TIMEOUT, s.failover.wait_for_change(plain("web"), &selection)).await.unwrap();
 }

@@ -71,7 +71,7 @@ use tokio_util::sync::CancellationToken;
 pub use self::clients::ClientFailover;
 use self::clients::Clients;
 use super::machine::{Availability, Candidate, Machine};
-use super::{Definition, Definitions, Site, is_suitable};
+use super::{Definition, Definitions, KnownDatacenter, is_suitable};
 use crate::views::{LiveValue, Lookup, ServiceView, ViewVersion, Views};
 
 /// Interval at which idle choices are re-evaluated, and so the maximum delay of a reported change.
@@ -119,8 +119,7 @@ pub struct RemoteServices {
     /// Services with their datacenter.
     pub found: Vec<(String, Arc<str>)>,
     /// Services that are unavailable here, and that were not looked for elsewhere yet.
-    // rename-later: unchecked
-    pub unasked: Vec<String>,
+    pub unchecked: Vec<String>,
 }
 
 /// Invalidated when the datacenter of an answer may have changed.
@@ -132,8 +131,7 @@ pub struct Guard {
 
 impl Guard {
     /// Whether the selected datacenter is still valid.
-    // rename-later: is_valid
-    pub fn holds(&self) -> bool {
+    pub fn is_valid(&self) -> bool {
         self.view_version.version() == self.version
     }
 
@@ -152,19 +150,17 @@ fn plain(name: &str) -> FailoverQuery<'_> {
 #[derive(Debug, Clone)]
 pub struct Selection {
     /// The datacenter; `None`: the own.
-    // rename-later: datacenter
-    pub site: Option<Arc<str>>,
+    pub datacenter: Option<Arc<str>>,
     /// `None`: the answer must not be cached.
     pub guard: Option<Guard>,
     /// Number of changes of datacenter; set if a definition or `any` applies.
-    // rename-later: change_count
-    pub turn: Option<u64>,
+    pub change_count: Option<u64>,
     changes: Option<watch::Receiver<u64>>,
 }
 
 impl Selection {
     fn own(guard: Option<Guard>) -> Self {
-        Self { site: None, guard, turn: None, changes: None }
+        Self { datacenter: None, guard, change_count: None, changes: None }
     }
 }
 
@@ -214,7 +210,7 @@ impl Choice {
 /// The known datacenters. `known`: whether a gateway has reported them.
 #[derive(Debug, Default)]
 struct Datacenters {
-    list: Vec<Site>,
+    list: Vec<KnownDatacenter>,
     known: bool,
 }
 
@@ -313,8 +309,7 @@ impl Failover {
     }
 
     /// The datacenter for a lookup, if known from memory.
-    // rename-later: cached_selection
-    pub fn look(&self, query: FailoverQuery<'_>, now: Instant) -> Option<Selection> {
+    pub fn cached_selection(&self, query: FailoverQuery<'_>, now: Instant) -> Option<Selection> {
         self.select(query, now, false)
     }
 
@@ -366,7 +361,7 @@ impl Failover {
         let waits = async {
             tokio::select! {
                 // One datacenter may take over before all have answered.
-                () = self.moved(query, selection) => {}
+                () = self.wait_for_change(query, selection) => {}
                 () = self.follow_up(query, selection, index, deadline) => {}
             }
         };
@@ -378,20 +373,20 @@ impl Failover {
     pub fn is_back(&self, query: FailoverQuery<'_>, selection: &Selection, index: u64) -> bool {
         let inner = &*self.0;
         let strict = query.strict || inner.definition(query).is_some_and(|definition| definition.only_passing);
-        let from = selection.site.as_ref().unwrap_or(&inner.own);
-        let view = inner.views.look_service(from, query.name);
+        let from = selection.datacenter.as_ref().unwrap_or(&inner.own);
+        let view = inner.views.cached_service(from, query.name);
         matches!(view, Lookup::Warm(live) if live.index > index && has_suitable_instance(&live, query.tags, strict))
     }
 
     async fn follow_up(&self, query: FailoverQuery<'_>, selection: &Selection, index: u64, deadline: Instant) {
         let inner = &*self.0;
-        let from = selection.site.as_ref().unwrap_or(&inner.own);
+        let from = selection.datacenter.as_ref().unwrap_or(&inner.own);
         while let Some(definition) = inner.definition(query) {
             let strict = query.strict || definition.only_passing;
             let is_up_to_date =
                 |live: &LiveValue<ServiceView>| live.index >= index || !has_suitable_instance(live, query.tags, strict);
             inner.views.wait_for_service(from, query.name, is_up_to_date).await;
-            let known = match inner.views.look_service(from, query.name) {
+            let known = match inner.views.cached_service(from, query.name) {
                 Lookup::Warm(live) if has_suitable_instance(&live, query.tags, strict) => Some(live.index),
                 _ => None,
             };
@@ -399,10 +394,10 @@ impl Failover {
                 // With a view as new as the response, the instance is back, or the request has conditions that failover does not know.
                 Some(known) => known < index,
                 // The own datacenter can take over from any other.
-                None => selection.site.is_some() || self.query_candidates(query, &definition, deadline).await,
+                None => selection.datacenter.is_some() || self.query_candidates(query, &definition, deadline).await,
             };
 
-            if !may_move || self.decide(query, deadline).await.site != selection.site {
+            if !may_move || self.decide(query, deadline).await.datacenter != selection.datacenter {
                 return;
             }
             sleep(SETTLE_RETRY_DELAY).await;
@@ -413,8 +408,7 @@ impl Failover {
     /// up by this agent.
     ///
     /// For services that were not looked up, this opens views of other datacenters, up to a limit.
-    // rename-later: remote_services
-    pub async fn elsewhere(&self, deadline: Instant) -> RemoteServices {
+    pub async fn remote_services(&self, deadline: Instant) -> RemoteServices {
         let inner = &*self.0;
         let mut known = BTreeSet::new();
         let mut names = BTreeSet::new();
@@ -448,15 +442,14 @@ impl Failover {
         let (to_decide, unasked): (Vec<String>, Vec<String>) = names.into_iter().partition(|name| known.contains(name));
         let lookups = to_decide
             .iter()
-            .map(|name| async move { Some((name.clone(), self.decide(plain(name), deadline).await.site?)) });
+            .map(|name| async move { Some((name.clone(), self.decide(plain(name), deadline).await.datacenter?)) });
         let found = futures::future::join_all(lookups).await.into_iter().flatten().collect();
-        RemoteServices { found, unasked }
+        RemoteServices { found, unchecked: unasked }
     }
 
     /// Completes when failover selects another datacenter. Stays pending if the service has no failover rule.
-    // rename-later: wait_for_change
-    pub async fn moved(&self, query: FailoverQuery<'_>, selection: &Selection) {
-        if let (Some(changes), Some(turn)) = (&selection.changes, selection.turn) {
+    pub async fn wait_for_change(&self, query: FailoverQuery<'_>, selection: &Selection) {
+        if let (Some(changes), Some(turn)) = (&selection.changes, selection.change_count) {
             // Fails if the choice was dropped; the caller then decides again.
             let _ = changes.clone().wait_for(|now| *now != turn).await;
             return;
@@ -466,7 +459,7 @@ impl Failover {
         }
         loop {
             sleep(MISSING_SERVICE_POLL_INTERVAL).await;
-            if self.decide(query, Instant::now() + FIRST_LOOKUP_TIMEOUT).await.turn.is_some() {
+            if self.decide(query, Instant::now() + FIRST_LOOKUP_TIMEOUT).await.change_count.is_some() {
                 return;
             }
         }
@@ -479,7 +472,7 @@ impl Failover {
     }
 
     fn is_available_locally(&self, query: FailoverQuery<'_>, only_passing: bool) -> bool {
-        match self.0.views.look_service(&self.0.own, query.name) {
+        match self.0.views.cached_service(&self.0.own, query.name) {
             Lookup::Warm(live) => has_suitable_instance(&live, query.tags, query.strict || only_passing),
             Lookup::Failed(_) | Lookup::Cold => false,
         }
@@ -508,7 +501,7 @@ impl Failover {
 
         // First lookup: decides only from known content, and keeps a choice only for services that exist.
         let strict = query.strict || definition.only_passing;
-        let own = match inner.views.look_service(&inner.own, query.name) {
+        let own = match inner.views.cached_service(&inner.own, query.name) {
             Lookup::Warm(live) => Some(live),
             Lookup::Failed(_) => None,
             Lookup::Cold if has_waited => None,
@@ -520,7 +513,7 @@ impl Failover {
             }
             let mut exists = own.as_ref().is_some_and(|live| !live.value.instances.is_empty());
             for (dc, ..) in inner.candidates(&definition, query.name) {
-                match inner.views.look_service(&dc, query.name) {
+                match inner.views.cached_service(&dc, query.name) {
                     Lookup::Warm(live) => exists |= !live.value.instances.is_empty(),
                     Lookup::Cold if !has_waited => return None,
                     Lookup::Cold | Lookup::Failed(_) => {}
@@ -635,7 +628,7 @@ impl Failover {
 
     /// Applies the datacenters known to the gateways.
     #[cfg(any(test, fuzzing, feature = "testing"))]
-    pub fn set_datacenters(&self, list: Vec<Site>) {
+    pub fn set_datacenters(&self, list: Vec<KnownDatacenter>) {
         self.0.set_datacenters(list);
     }
 }
@@ -670,7 +663,7 @@ impl Inner {
         let definitions = self.definitions.load();
         let has_definitions = *self.has_definitions.borrow();
         definition.candidates(&self.datacenters.load().list, &self.own, |dc| {
-            has_definitions && definitions.takes(dc, service)
+            has_definitions && definitions.is_imported(dc, service)
         })
     }
 
@@ -681,9 +674,9 @@ impl Inner {
         let version = choice.view_version.version();
         let decided = choice.decided.load_full();
         Selection {
-            site: decided.datacenter.clone(),
+            datacenter: decided.datacenter.clone(),
             guard: Some(Guard { view_version: choice.view_version.clone(), version }),
-            turn: Some(decided.change_count),
+            change_count: Some(decided.change_count),
             changes: Some(choice.changes.subscribe()),
         }
     }
@@ -702,7 +695,7 @@ impl Inner {
         let mut candidates = self.candidates(&choice.definition, &choice.name);
         let mut from = Vec::with_capacity(candidates.len() + 1);
         let mut unsettled = false;
-        let mut availability_in = |dc: &str, linked: bool, own: bool| match self.views.look_service(dc, query.name) {
+        let mut availability_in = |dc: &str, linked: bool, own: bool| match self.views.cached_service(dc, query.name) {
             Lookup::Warm(live) => {
                 let fit =
                     Availability::of(has_suitable_instance(&live, query.tags, choice.strict), live.up && linked, own);
@@ -715,14 +708,15 @@ impl Inner {
             }
         };
 
-        let mut availabilities = vec![Candidate { site: None, fit: availability_in(&self.own, true, true), cost: 0 }];
-        if machine.current().is_none() && availabilities.iter().all(|own| own.fit == Availability::Yes) {
+        let mut availabilities =
+            vec![Candidate { datacenter: None, availability: availability_in(&self.own, true, true), cost: 0 }];
+        if machine.current().is_none() && availabilities.iter().all(|own| own.availability == Availability::Yes) {
             // The other datacenters are not needed yet.
             candidates.truncate(PREFETCHED_DATACENTERS);
         }
         for (dc, cost, linked) in candidates {
             let fit = availability_in(&dc, linked, false);
-            availabilities.push(Candidate { site: Some(dc), fit, cost });
+            availabilities.push(Candidate { datacenter: Some(dc), availability: fit, cost });
         }
 
         let begun = choice.decided.load().inputs_version != u64::MAX;
@@ -770,13 +764,13 @@ impl Inner {
         }
 
         let away = choice.decided.load().datacenter.is_some();
-        let has = matches!(self.views.look_service(&self.own, &choice.name), Lookup::Warm(live) if has_suitable_instance(&live, &choice.tags, choice.strict));
+        let has = matches!(self.views.cached_service(&self.own, &choice.name), Lookup::Warm(live) if has_suitable_instance(&live, &choice.tags, choice.strict));
         let max_prefetched = if has && !away { PREFETCHED_DATACENTERS } else { usize::MAX };
         let candidates = self.candidates(&choice.definition, &choice.name);
         let next = candidates.iter().take(max_prefetched).map(|(dc, ..)| dc);
         let cold: Vec<_> = std::iter::once(&self.own)
             .chain(next)
-            .filter(|dc| !matches!(self.views.look_service(dc, &choice.name), Lookup::Warm(_)))
+            .filter(|dc| !matches!(self.views.cached_service(dc, &choice.name), Lookup::Warm(_)))
             .cloned()
             .collect();
         let inner = self.clone();

@@ -7,7 +7,7 @@ use causeway_api::decode::{BAD_CHECK_STATUS, CHECK_FIELDS, DecodeError, Fields, 
 use serde_json::Value;
 
 use crate::registry::state::{NODE_MAINTENANCE, SERVICE_MAINTENANCE_PREFIX, SavedState};
-use crate::registry::{CheckDefinition, CheckKind, Subdirectory, Registration, Secret, ServiceDefinition, Status};
+use crate::registry::{CheckDefinition, CheckKind, Registration, Secret, ServiceDefinition, Status, Subdirectory};
 
 /// The reason why a file of Consul holds no registration.
 #[derive(Debug, thiserror::Error)]
@@ -15,7 +15,11 @@ use crate::registry::{CheckDefinition, CheckKind, Subdirectory, Registration, Se
 pub struct InvalidFile(String);
 
 /// Decodes one file of a directory. `unix`: the wall-clock time.
-pub fn consul_registration(subdirectory: Subdirectory, bytes: &[u8], unix: Duration) -> Result<Registration, InvalidFile> {
+pub fn consul_registration(
+    subdirectory: Subdirectory,
+    bytes: &[u8],
+    unix: Duration,
+) -> Result<Registration, InvalidFile> {
     let decoded = decode::parse(bytes).and_then(|file| match subdirectory {
         Subdirectory::Services => service(&file).map(Box::new).map(Registration::Service),
         Subdirectory::Checks => check(&file).map(Box::new).map(Registration::Check),

@@ -234,7 +234,7 @@ pub(super) fn encode_check(check: &LocalCheck) -> Vec<u8> {
         CheckKind::Udp { address } => record.target.clone_from(address),
         CheckKind::Tcp { address, tls } | CheckKind::Grpc { address, tls } | CheckKind::H2Ping { address, tls } => {
             record.target.clone_from(address);
-            record.use_tls = tls.on;
+            record.use_tls = tls.enabled;
             record.tls_skip_verify = tls.skip_verify;
             record.tls_server_name.clone_from(&tls.server_name);
         }
@@ -257,7 +257,7 @@ pub(super) fn encode_check(check: &LocalCheck) -> Vec<u8> {
 
 pub(super) fn decode_check(bytes: &[u8]) -> Result<CheckDefinition, DecodeError> {
     let r: CheckRecord = unseal(bytes)?;
-    let tls = CheckTls { on: r.use_tls, skip_verify: r.tls_skip_verify, server_name: r.tls_server_name.clone() };
+    let tls = CheckTls { enabled: r.use_tls, skip_verify: r.tls_skip_verify, server_name: r.tls_server_name.clone() };
     let kind = match r.kind.as_str() {
         "ttl" => CheckKind::Ttl,
         "maintenance" => CheckKind::Maintenance,
@@ -358,7 +358,7 @@ mod tests {
 
     #[test]
     fn every_kind_of_check_comes_back() {
-        let tls = CheckTls { on: true, skip_verify: true, server_name: "n".into() };
+        let tls = CheckTls { enabled: true, skip_verify: true, server_name: "n".into() };
         let kinds = [
             CheckKind::Ttl,
             CheckKind::Maintenance,

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use causeway_proto::channel::{MAX_MESSAGE, Request, Response};
+use causeway_proto::channel::{MAX_MESSAGE_BYTES, Request, Response};
 use causeway_proto::meta::{DATACENTER, FROM};
 use causeway_proto::method::{Kind, find};
 use causeway_proto::rejection::limit_reached;
@@ -11,8 +11,8 @@ use http_body_util::{BodyExt, StreamBody};
 use tonic::body::Body;
 
 /// Bytes of incomplete responses, of one datacenter and of all. Servers send no message longer than [`MAX_MESSAGE`].
-const MAX_BYTES_PER_DATACENTER: usize = 4 * MAX_MESSAGE;
-const MAX_TOTAL_BYTES: usize = 8 * MAX_MESSAGE;
+const MAX_BYTES_PER_DATACENTER: usize = 4 * MAX_MESSAGE_BYTES;
+const MAX_TOTAL_BYTES: usize = 8 * MAX_MESSAGE_BYTES;
 
 /// Name of the limit in refusals and metrics.
 const LIMIT_NAME: &str = "answer_bytes";

@@ -79,7 +79,7 @@ pub fn plan(uri: &Uri, headers: &HeaderMap) -> Plan {
     let kind = method::find(uri.path()).map(|m| m.kind);
     let call_meta = meta::Meta::read(headers);
     // Servers deduplicate writes by their idempotency key.
-    let named = kind == Some(Kind::Write) && call_meta.call.is_some();
+    let named = kind == Some(Kind::Write) && call_meta.idempotency_key.is_some();
     let repeatable = named || matches!(kind, Some(Kind::Read | Kind::Stream | Kind::Local));
     let blocking = call_meta.min_index > 0;
     let requested_timeout = meta::grpc_timeout(headers);
@@ -103,7 +103,7 @@ pub fn is_draining(headers: &HeaderMap) -> bool {
 /// Whether this refusal of a retried write says nothing about an earlier attempt, which may have been executed.
 pub fn leaves_doubt(path: &str, headers: &HeaderMap) -> bool {
     let is_write = method::find(path).is_some_and(|method| method.kind == Kind::Write);
-    let reason = Status::from_header_map(headers).map(|refused| Reason::of(&refused));
+    let reason = Status::from_header_map(headers).map(|refused| Reason::from_status(&refused));
     is_write && matches!(reason, Some(Reason::NoLeader | Reason::Deadline | Reason::Draining | Reason::Overloaded))
 }
 

@@ -86,7 +86,7 @@ impl Servers {
         local: Option<Channel>,
         stop: CancellationToken,
     ) -> Self {
-        let rate = Mutex::new(Bucket::new(Rate::of(-1.0, 0)));
+        let rate = Mutex::new(Bucket::new(Rate::new(-1.0, 0)));
         let limited = AtomicBool::new(false);
         let inner = Arc::new(Inner {
             rate,
@@ -115,7 +115,7 @@ impl Servers {
 
     /// Sets the rate limit (`limits.rpc_rate`). Calls beyond it are refused with Consul's text.
     pub fn set_rate(&self, rate: Rate) {
-        self.inner.rate.lock().set(rate);
+        self.inner.rate.lock().set_rate(rate);
         self.inner.limited.store(rate.per_second.is_finite(), Ordering::Release);
     }
 
@@ -169,7 +169,7 @@ impl Inner {
         if !self.limited.load(Ordering::Acquire) {
             return true;
         }
-        self.rate.lock().take(Instant::now().into_std())
+        self.rate.lock().try_acquire(Instant::now().into_std())
     }
 
     async fn call(&self, mut request: Request) -> Result<Response, TransportError> {
@@ -178,9 +178,9 @@ impl Inner {
             return Ok(Reason::Overloaded.status(RATE_EXCEEDED).into_http());
         }
         if method::find(request.uri().path()).is_some_and(|m| m.kind == Kind::Write)
-            && !request.headers().contains_key(meta::CALL)
+            && !request.headers().contains_key(meta::IDEMPOTENCY_KEY)
         {
-            request.headers_mut().insert(meta::CALL, IdempotencyKey::new(rand::random()).value());
+            request.headers_mut().insert(meta::IDEMPOTENCY_KEY, IdempotencyKey::new(rand::random()).header_value());
         }
 
         if self.local.is_none() && self.channels.load().is_empty() {
@@ -193,7 +193,7 @@ impl Inner {
         let attempt = async {
             let (parts, body) = request.into_parts();
             let from =
-                parts.headers.get(meta::FROM).map(|from| meta::neighbour(from.to_str().unwrap_or("?")).to_owned());
+                parts.headers.get(meta::FROM).map(|from| meta::direct_caller(from.to_str().unwrap_or("?")).to_owned());
             // Held until the response, since the request may be sent again.
             let mut quota = None;
             let body = match self.buffer_body(body, from.as_ref(), &mut quota).await? {
@@ -242,7 +242,7 @@ impl Inner {
                         let text = format!(
                             "the connection to a server failed while the write was under way ({reason}); it may or may not have happened"
                         );
-                        Reason::Doubtful.status(text).into_http()
+                        Reason::OutcomeUnknown.status(text).into_http()
                     }
                     _ => response,
                 });
@@ -352,8 +352,8 @@ impl Template {
         *request.version_mut() = self.parts.version;
         *request.headers_mut() = self.parts.headers.clone();
         *request.extensions_mut() = self.parts.extensions.clone();
-        if let Some(call) = IdempotencyKey::of(request.headers()) {
-            request.headers_mut().insert(meta::CALL, call.aged(self.start.elapsed()).value());
+        if let Some(call) = IdempotencyKey::from_headers(request.headers()) {
+            request.headers_mut().insert(meta::IDEMPOTENCY_KEY, call.aged(self.start.elapsed()).header_value());
         }
         request
     }

@@ -169,7 +169,7 @@ impl AntiEntropy {
 
         tokio::spawn(async move {
             let job = task.job.clone();
-            let _ = stop.run_until_cancelled(job.during(Box::pin(task.run()))).await;
+            let _ = stop.run_until_cancelled(job.run(Box::pin(task.run()))).await;
         });
         Self { shared }
     }
@@ -267,7 +267,7 @@ impl Task {
                     // The round read the registry after `version`, so it sent at least that.
                     let progress = Progress { version, registrations, ..Progress::default() };
                     self.shared.progress.send_replace(progress);
-                    self.job.ran(Instant::now().into_std());
+                    self.job.record_success(Instant::now().into_std());
                     if compared {
                         let members = members.as_ref().map_or(1, |m| m.borrow().len());
                         next_full = Instant::now() + pace::next_full(members, &mut self.rng);
@@ -276,13 +276,13 @@ impl Task {
                 Err(status) => {
                     self.remote = None;
                     self.set_in_sync(false);
-                    self.job.failed(Instant::now().into_std(), status.message());
+                    self.job.record_failure(Instant::now().into_std(), status.message());
                     let delay = retry.failed(&mut self.rng);
                     let failures = retry.failures();
                     // Logs only the first failure and every 16th, so that an outage does not fill the log.
                     if failures == 1 || failures.is_multiple_of(16) {
                         tracing::warn!(
-                            reason = Reason::of(&status).as_str(),
+                            reason = Reason::from_status(&status).as_str(),
                             error = status.message(),
                             failures,
                             "cannot sync with the catalog; retrying"
@@ -451,11 +451,13 @@ impl Task {
                         }
                     }
                     // Another node still has this name. A service would be registered on that node.
-                    Err(status) if action == Action::RegisterNode && Reason::of(&status) == Reason::Refused => {
+                    Err(status)
+                        if action == Action::RegisterNode && Reason::from_status(&status) == Reason::Refused =>
+                    {
                         return Err(status);
                     }
                     Err(status) if is_final(&status) => {
-                        let needs = (Reason::of(&status) == Reason::Denied).then(|| needed(&action));
+                        let needs = (Reason::from_status(&status) == Reason::Denied).then(|| needed(&action));
                         tracing::warn!(what = %describe(&action), error = status.message(), needs, "the catalog refused a registration; retrying at the next sync");
                     }
                     Err(status) => return Err(status),
@@ -490,7 +492,7 @@ impl Task {
                 match self.register(request.clone(), &check.token, check.source).await {
                     // The service's token no longer exists. The failure must still be published, and the agent's token may do
                     // that.
-                    Err(status) if check.status == Critical && Reason::of(&status) == Reason::Denied => {
+                    Err(status) if check.status == Critical && Reason::from_status(&status) == Reason::Denied => {
                         self.send(request, self.meta_of_node()).await.map_err(|_| status)
                     }
                     done => done,
@@ -512,10 +514,10 @@ impl Task {
     /// Registers. The leader refuses fields that servers of an earlier release would drop. These are then left out, so that the
     /// rest need not wait for the upgrade, after which a comparison finds and adds them.
     async fn send(&self, request: catalog::RegisterRequest, meta: Meta) -> Result<u64, Status> {
-        let reduced = registration::as_first(&request);
+        let reduced = registration::without_level_3_fields(&request);
         let says_more = reduced.is_some();
         match (self.send_as_is(request, &meta).await, reduced) {
-            (Err(refused), Some(reduced)) if Reason::of(&refused) == Reason::Refused => {
+            (Err(refused), Some(reduced)) if Reason::from_status(&refused) == Reason::Refused => {
                 let index = self.send_as_is(reduced, &meta).await?;
                 if !self.shared.reduces.swap(true, Ordering::Relaxed) {
                     tracing::warn!(
@@ -549,8 +551,8 @@ impl Task {
 
     fn meta(&self, token: &Secret, source: Source) -> Meta {
         let tokens = &self.settings.tokens;
-        let of_files = || tokens.of(TokenKind::Files).filter(|_| source == Source::Config);
-        let own = || of_files().or_else(|| tokens.of(TokenKind::Default)).map(|token| token.to_string());
+        let of_files = || tokens.get(TokenKind::ConfigFiles).filter(|_| source == Source::Config);
+        let own = || of_files().or_else(|| tokens.get(TokenKind::Default)).map(|token| token.to_string());
         let token = token.get().map(str::to_owned).or_else(own).or_else(|| self.token.get().map(str::to_owned));
         Meta { token, ..Meta::default() }
     }
@@ -594,7 +596,7 @@ fn timed_out() -> Status {
 /// Whether a retry would be refused again.
 fn is_final(status: &Status) -> bool {
     matches!(
-        Reason::of(status),
+        Reason::from_status(status),
         Reason::Invalid | Reason::Refused | Reason::Denied | Reason::TooLarge | Reason::NotFound
     )
 }

@@ -6,8 +6,7 @@ use std::time::Duration;
 use rand::RngExt;
 
 /// Interval of full comparisons in a small cluster.
-// rename-later: FULL_SYNC_INTERVAL
-pub const INTERVAL: Duration = Duration::from_secs(60);
+pub const FULL_SYNC_INTERVAL: Duration = Duration::from_secs(60);
 /// Largest number of members for which [`FULL_SYNC_INTERVAL`] is not scaled.
 const MAX_UNSCALED_MEMBERS: usize = 128;
 /// First delay after a failure.
@@ -29,7 +28,7 @@ pub fn interval(members: usize) -> Duration {
         limit = limit.saturating_mul(2);
         steps += 1;
     }
-    INTERVAL * steps
+    FULL_SYNC_INTERVAL * steps
 }
 
 /// Time until the next full comparison: the interval plus jitter of up to the same length, so that agents started together spread
@@ -45,7 +44,7 @@ const NEW_SERVER_SYNC_DELAY: Duration = Duration::from_secs(3);
 /// Time until the comparison after a new server, which may lack this agent's entries. Random, over a period that grows with the
 /// cluster, so that the agents do not all call a starting server at once.
 pub fn after_server(members: usize, rng: &mut impl RngExt) -> Duration {
-    let steps = interval(members).as_secs_f64() / INTERVAL.as_secs_f64();
+    let steps = interval(members).as_secs_f64() / FULL_SYNC_INTERVAL.as_secs_f64();
     NEW_SERVER_SYNC_DELAY.mul_f64(steps * rng.random_range(0.0..1.0))
 }
 
@@ -72,7 +71,7 @@ impl Retry {
         self.failures = self.failures.saturating_add(1);
         let (first, last) =
             if self.joined { (MIN_RETRY_DELAY, MAX_RETRY_DELAY) } else { (MIN_JOIN_DELAY, MAX_JOIN_DELAY) };
-        causeway_util::backoff::pause(first, last, self.failures, rng.random())
+        causeway_util::backoff::delay(first, last, self.failures, rng.random())
     }
 
     /// Updates the live servers. Returns whether there is a new one, which is worth an immediate attempt. The backoff starts over
@@ -109,7 +108,7 @@ mod tests {
         for (members, minutes) in
             [(0, 1), (1, 1), (128, 1), (129, 2), (256, 2), (512, 3), (1024, 4), (1025, 5), (10_000, 8)]
         {
-            assert_eq!(interval(members), INTERVAL * minutes, "{members}");
+            assert_eq!(interval(members), FULL_SYNC_INTERVAL * minutes, "{members}");
         }
         assert!(interval(usize::MAX) > Duration::ZERO, "it ends");
     }
@@ -170,7 +169,7 @@ mod tests {
     #[test]
     fn agents_drift_apart() {
         let draws: Vec<_> = (0..100).map(|seed| next_full(1, &mut StdRng::seed_from_u64(seed))).collect();
-        assert!(draws.iter().all(|d| *d >= INTERVAL && *d <= INTERVAL * 2));
-        assert!(draws.iter().max().unwrap().abs_diff(*draws.iter().min().unwrap()) > INTERVAL / 2);
+        assert!(draws.iter().all(|d| *d >= FULL_SYNC_INTERVAL && *d <= FULL_SYNC_INTERVAL * 2));
+        assert!(draws.iter().max().unwrap().abs_diff(*draws.iter().min().unwrap()) > FULL_SYNC_INTERVAL / 2);
     }
 }

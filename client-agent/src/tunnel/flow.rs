@@ -80,12 +80,11 @@ use super::frame::{Frame, MAX_DATA_BYTES, Position};
 use super::window::WindowTuning;
 
 /// Bytes that may be sent before the other end has announced its window.
-// rename-later: INITIAL_WINDOW
-pub const FIRST_WINDOW: u64 = 128 << 10;
+pub const INITIAL_WINDOW: u64 = 128 << 10;
 /// Maximum window, and maximum number of unacknowledged bytes to keep.
 pub const MAX_WINDOW: u64 = 4 << 20;
 /// Initial number of unacknowledged bytes to keep.
-const INITIAL_SEND_BUFFER_BYTES: u64 = 2 * FIRST_WINDOW;
+const INITIAL_SEND_BUFFER_BYTES: u64 = 2 * INITIAL_WINDOW;
 
 /// Violation of the protocol by the other end, through a defect or a forged peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -322,7 +321,7 @@ impl ReceiveHalf {
         assert!(acknowledged <= self.received, "bytes were acknowledged that did not arrive");
         assert!(self.data_received() <= limit, "data was accepted beyond the announced limit of {limit}");
         assert!(limit <= self.consumed + self.window, "the limit {limit} is more than a window ahead of the program");
-        assert!((FIRST_WINDOW..=MAX_WINDOW).contains(&self.window), "the window {} is out of range", self.window);
+        assert!((INITIAL_WINDOW..=MAX_WINDOW).contains(&self.window), "the window {} is out of range", self.window);
     }
 
     fn check_inbox(&self) {
@@ -347,14 +346,14 @@ pub struct Flow {
 impl Flow {
     /// A flow with this receive window: at least [`INITIAL_WINDOW`], which the other end relies on.
     pub fn new(window: u64) -> Self {
-        let receive = ReceiveHalf { window: window.clamp(FIRST_WINDOW, MAX_WINDOW), ..ReceiveHalf::default() };
+        let receive = ReceiveHalf { window: window.clamp(INITIAL_WINDOW, MAX_WINDOW), ..ReceiveHalf::default() };
         Self { send: SendHalf::default(), receive, reset: Reset::No, connected: false }
     }
 
     /// Starts the flow. Sending need not wait for the answer. Returns the position for the first frame.
     pub fn open(&mut self) -> Position {
         self.connected = true;
-        self.send.limit = FIRST_WINDOW;
+        self.send.limit = INITIAL_WINDOW;
         self.receive.announce()
     }
 
@@ -388,8 +387,7 @@ impl Flow {
     }
 
     /// Number of bytes from both programs so far.
-    // rename-later: bytes_carried
-    pub fn carried(&self) -> u64 {
+    pub fn bytes_carried(&self) -> u64 {
         self.send.end + self.receive.received
     }
 
@@ -399,8 +397,7 @@ impl Flow {
     }
 
     /// Number of bytes that the program may hand over now.
-    // rename-later: send_capacity
-    pub fn room(&self) -> usize {
+    pub fn send_capacity(&self) -> usize {
         if self.reset == Reset::No { self.send.capacity() } else { 0 }
     }
 
@@ -513,8 +510,7 @@ impl Flow {
     }
 
     /// Appends frames of about this size; `flush_ack`: including acknowledgements that could wait.
-    // rename-later: write_frames
-    pub fn fill(&mut self, out: &mut BytesMut, max_bytes: usize, flush_ack: bool) {
+    pub fn write_frames(&mut self, out: &mut BytesMut, max_bytes: usize, flush_ack: bool) {
         if !self.connected {
             return;
         }
@@ -562,8 +558,7 @@ impl Flow {
 
     /// The other end no longer knows this flow. `true`: it ended regularly and the last acknowledgement was lost, so only this
     /// program's data is left. `false`: the other end failed.
-    // rename-later: peer_forgot
-    pub fn forgotten(&mut self) -> bool {
+    pub fn peer_forgot(&mut self) -> bool {
         self.connected = false;
         if self.reset != Reset::No {
             self.reset = Reset::Over;
@@ -579,8 +574,7 @@ impl Flow {
     }
 
     /// Number of bytes in memory for this flow.
-    // rename-later: buffered_bytes
-    pub fn held(&self) -> usize {
+    pub fn buffered_bytes(&self) -> usize {
         self.send.unacked.iter().chain(&self.receive.inbox).map(Bytes::len).sum()
     }
 
@@ -593,7 +587,7 @@ impl Flow {
             self.send.check_buffer();
             self.receive.check_inbox();
         } else {
-            assert_eq!(self.held(), 0, "an aborted flow holds bytes");
+            assert_eq!(self.buffered_bytes(), 0, "an aborted flow holds bytes");
         }
     }
 }

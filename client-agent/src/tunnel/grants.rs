@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use causeway_proto::imports::names;
+use causeway_proto::imports::matches_any;
 use causeway_proto::status::{ExportRule, ExportsReply};
 use causeway_proto::tunnel::CONNECT;
 use causeway_util::network;
@@ -35,7 +35,7 @@ impl Grants {
     }
 
     fn rules_for<'a>(&'a self, service: &'a str) -> impl Iterator<Item = &'a ExportRule> {
-        self.0.iter().filter(move |rule| names(&rule.services, service))
+        self.0.iter().filter(move |rule| matches_any(&rule.services, service))
     }
 
     /// Whether connections to the service are allowed.

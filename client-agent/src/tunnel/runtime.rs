@@ -54,7 +54,7 @@ use causeway_util::tasks::Tasks;
 pub use connector::RegisteredService;
 pub use dial::Gateways;
 use dial::Path;
-pub use flow_server::{Services, TunnelServerParts};
+pub use flow_server::{TunnelServer, TunnelServerParts};
 use futures::StreamExt;
 use memory_budget::Budgets;
 use parking_lot::Mutex;
@@ -65,7 +65,7 @@ use tokio_util::sync::CancellationToken;
 pub use self::metrics::Counts;
 use self::metrics::{Metrics, Side};
 use super::claims::Claims;
-use super::flow::FIRST_WINDOW;
+use super::flow::INITIAL_WINDOW;
 use super::grants::Grants;
 use super::host::{Host, Kind};
 use super::{address, instances};
@@ -79,7 +79,7 @@ pub type LocalPorts = BTreeMap<u16, Vec<IpAddr>>;
 pub type GatewaysByName = Arc<dyn Fn() -> Vec<(String, Channel)> + Send + Sync>;
 
 /// Initial receive window, in bytes.
-const INITIAL_RECEIVE_WINDOW: u64 = 2 * FIRST_WINDOW;
+const INITIAL_RECEIVE_WINDOW: u64 = 2 * INITIAL_WINDOW;
 /// Interval at which listeners are reconciled with health and exports.
 const RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval at which a datacenter's exports are read again. It grows while the datacenter exports nothing.
@@ -103,8 +103,7 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Dependencies of [`Tunnel`].
 #[derive(Clone)]
-// rename-later: TunnelParts
-pub struct Parts {
+pub struct TunnelParts {
     /// Views of remote services.
     pub views: Views,
     /// Channel to the servers, which forward to other datacenters.
@@ -277,7 +276,7 @@ struct State {
 }
 
 struct Inner {
-    parts: Parts,
+    parts: TunnelParts,
     state: Mutex<State>,
     published: ArcSwap<NameTable>,
     /// Invalidated when any [`Addressing`] changes.
@@ -305,7 +304,7 @@ impl std::fmt::Debug for Tunnel {
 
 impl Tunnel {
     /// Starts with the names from the last run. Call it inside the runtime for the flows. Everything ends with `stop`.
-    pub fn start(parts: Parts, stop: CancellationToken) -> Self {
+    pub fn start(parts: TunnelParts, stop: CancellationToken) -> Self {
         let inner = Arc::new(Inner {
             parts,
             state: Mutex::default(),
@@ -325,8 +324,7 @@ impl Tunnel {
     }
 
     /// How to address a service or node, if known. Names are in lower case.
-    // rename-later: cached_addressing
-    pub fn look(&self, datacenter: &str, kind: Kind, name: &str) -> Option<Addressing> {
+    pub fn cached_addressing(&self, datacenter: &str, kind: Kind, name: &str) -> Option<Addressing> {
         if self.has_route(datacenter) {
             Some(Addressing::Direct)
         } else {
@@ -473,7 +471,8 @@ impl Inner {
         let exports = grants.as_ref().or(of.grants.as_deref()).is_some_and(|grants| !grants.is_empty());
         // A datacenter that never answered is asked at the shortest interval.
         of.empty_answers = if exports || !of.has_answered { 0 } else { of.empty_answers.saturating_add(1) };
-        of.refresh_at = Instant::now() + backoff::doubled(REFRESH_INTERVAL, MAX_REFRESH_INTERVAL, of.empty_answers);
+        of.refresh_at =
+            Instant::now() + backoff::delay_without_jitter(REFRESH_INTERVAL, MAX_REFRESH_INTERVAL, of.empty_answers);
         match grants {
             Some(grants) => of.grants = Some(Arc::new(grants)),
             None => drop(of.grants.get_or_insert_default()),

@@ -11,7 +11,7 @@ use bytes::{Bytes, BytesMut};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use super::flow::{FIRST_WINDOW, Flow, MAX_WINDOW};
+use super::flow::{Flow, INITIAL_WINDOW, MAX_WINDOW};
 use super::frame::{Decoder, Frame, Position};
 
 /// The byte that a program sends at this offset.
@@ -33,14 +33,14 @@ struct End {
 
 impl End {
     fn new(rng: &mut StdRng, salt: u64, writes_first: bool) -> Self {
-        let window = FIRST_WINDOW << rng.random_range(0..3);
+        let window = INITIAL_WINDOW << rng.random_range(0..3);
         let to_send = if rng.random_bool(0.1) { 0 } else { rng.random_range(0..1_500_000) };
         Self { flow: Flow::new(window), salt, to_send, sent: 0, read: 0, writes_first, decoder: Decoder::default() }
     }
 
     /// The program writes and reads as much as it can, in chunks of random size.
     fn run(&mut self, rng: &mut StdRng, peer: u64) {
-        let max_bytes = self.flow.room().min(usize::try_from(self.to_send - self.sent).unwrap());
+        let max_bytes = self.flow.send_capacity().min(usize::try_from(self.to_send - self.sent).unwrap());
         if max_bytes > 0 {
             let size = rng.random_range(1..=max_bytes.min(60_000)) as u64;
             let data: Vec<u8> = (self.sent..self.sent + size).map(|at| pattern(self.salt, at)).collect();
@@ -92,12 +92,12 @@ fn run(seed: u64) {
             let mut out = BytesMut::new();
             let max_bytes = rng.random_range(1..100_000);
             let all = rng.random_bool(0.2);
-            ends[i].flow.fill(&mut out, max_bytes, all);
+            ends[i].flow.write_frames(&mut out, max_bytes, all);
             if !out.is_empty() {
                 wires[1 - i].push_back(out.freeze());
             }
             ends[i].flow.check_invariants();
-            assert!(ends[i].flow.held() as u64 <= 2 * MAX_WINDOW, "seed {seed}");
+            assert!(ends[i].flow.buffered_bytes() as u64 <= 2 * MAX_WINDOW, "seed {seed}");
         }
         for i in 0..2 {
             for _ in 0..rng.random_range(0..3) {
@@ -129,7 +129,7 @@ fn run(seed: u64) {
                 // One end may have finished while the other still waits for the last acknowledgement.
                 if ends.iter().any(|end| end.flow.is_over()) {
                     for end in ends.iter_mut().filter(|end| !end.flow.is_over()) {
-                        assert!(end.flow.forgotten(), "seed {seed}: cut short");
+                        assert!(end.flow.peer_forgot(), "seed {seed}: cut short");
                         end.flow.check_invariants();
                     }
                     continue;

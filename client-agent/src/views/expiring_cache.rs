@@ -18,8 +18,7 @@ impl<V: Clone> ExpiringCache<V> {
     }
 
     /// Adds or replaces a fact, which expires after `ttl`.
-    // rename-later: insert
-    pub fn learn(&mut self, now: Instant, name: &str, fact: V, ttl: Duration) {
+    pub fn insert(&mut self, now: Instant, name: &str, fact: V, ttl: Duration) {
         let until = now + ttl;
         while let Some((end, _)) = self.order.front()
             && (*end <= now || self.order.len() >= self.capacity)
@@ -55,11 +54,11 @@ mod tests {
     fn facts_end_and_are_bounded() {
         let t = Instant::now();
         let mut recent = ExpiringCache::new(3);
-        recent.learn(t, "a", 1, Duration::from_millis(250));
+        recent.insert(t, "a", 1, Duration::from_millis(250));
         assert_eq!(recent.get(t, "a"), Some(1));
         assert_eq!(recent.get(t + Duration::from_millis(250), "a"), None);
         for i in 0..1000 {
-            recent.learn(t, &format!("n{i}"), i, Duration::from_secs(1));
+            recent.insert(t, &format!("n{i}"), i, Duration::from_secs(1));
             assert!(recent.len() <= 3);
         }
         assert_eq!(recent.get(t, "n999"), Some(999));
@@ -70,9 +69,9 @@ mod tests {
     fn learning_again_prolongs() {
         let t = Instant::now();
         let mut recent = ExpiringCache::new(8);
-        recent.learn(t, "a", 1, Duration::from_secs(1));
-        recent.learn(t + Duration::from_millis(900), "a", 2, Duration::from_secs(1));
-        recent.learn(t + Duration::from_millis(1100), "b", 2, Duration::from_secs(1));
+        recent.insert(t, "a", 1, Duration::from_secs(1));
+        recent.insert(t + Duration::from_millis(900), "a", 2, Duration::from_secs(1));
+        recent.insert(t + Duration::from_millis(1100), "b", 2, Duration::from_secs(1));
         assert_eq!(recent.get(t + Duration::from_millis(1500), "a"), Some(2));
     }
 }

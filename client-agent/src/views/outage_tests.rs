@@ -9,7 +9,7 @@ use causeway_proto::rejection::Reason;
 use super::fake::instance;
 use super::subscriptions::outage::MAX_RETRY_INTERVAL;
 use super::tests::{Stage, soon, stage};
-use super::view::BEHIND;
+use super::view::STALE_THRESHOLD;
 use super::{LiveValue, Lookup, NodeView};
 use crate::{TEST_TIMEOUT, until};
 
@@ -28,7 +28,7 @@ fn register(s: &Stage, address: &str) {
 }
 
 async fn until_all(s: &Stage, what: &str, holds: impl Fn(&LiveValue<NodeView>) -> bool) {
-    let holds_for = |node: String| matches!(s.views.look_node("dc2", &node), Lookup::Warm(live) if holds(&live));
+    let holds_for = |node: String| matches!(s.views.cached_node("dc2", &node), Lookup::Warm(live) if holds(&live));
     until(what, || nodes().all(holds_for)).await;
 }
 
@@ -77,7 +77,7 @@ async fn only_a_newer_copy_of_the_gateways_makes_all_views_ask() {
         world.instances.remove("dc2");
         world.last_known = Some(Duration::from_millis(1));
     }
-    assert_paced(&s, 2 * BEHIND).await;
+    assert_paced(&s, 2 * STALE_THRESHOLD).await;
     register(&s, "10.2.0.2");
     let is_newer = |live: &LiveValue<NodeView>| live.value.node.iter().any(|node| node.address == "10.2.0.2");
     until_all(&s, "all have the newer copy", is_newer).await;

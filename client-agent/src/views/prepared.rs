@@ -35,7 +35,7 @@ impl Views {
         request.set_timeout(deadline.saturating_duration_since(now).mul_f64(0.9));
         match timeout_at(deadline.into(), client.execute(request)).await {
             Ok(Ok(reply)) => Ok(Some(reply.into_inner())),
-            Ok(Err(status)) if Reason::of(&status) == Reason::NotFound => Ok(None),
+            Ok(Err(status)) if Reason::from_status(&status) == Reason::NotFound => Ok(None),
             Ok(Err(status)) => Err(ViewError::of(dc.unwrap_or_default(), &status)),
             Err(_) => Err(ViewError::Deadline),
         }

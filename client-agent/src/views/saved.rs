@@ -34,7 +34,7 @@ impl ViewCopies {
         let mut saved = Self::default();
         if file.token_digest == token_digest {
             for view in file.views {
-                saved.learn(view);
+                saved.insert(view);
             }
         }
         saved.changed = false;
@@ -46,7 +46,7 @@ impl ViewCopies {
         SavedViews { token_digest: token_digest.to_vec(), views }.encode_to_vec()
     }
 
-    fn learn(&mut self, view: SavedView) {
+    fn insert(&mut self, view: SavedView) {
         let key = (view.kind, view.key.clone());
         let same =
             self.views.get(&key).is_some_and(|old| old.event == view.event && old.permissions == view.permissions);
@@ -126,8 +126,8 @@ mod tests {
     #[test]
     fn there_and_back_for_the_same_token() {
         let mut saved = ViewCopies::default();
-        saved.learn(view("web", 1_000, 7));
-        saved.learn(view("db", 1_000, 8));
+        saved.insert(view("web", 1_000, 7));
+        saved.insert(view("db", 1_000, 8));
         saved.forget(TopicKind::ServiceHealth, "dc2/db");
         let file = saved.encode(b"token");
         let read = ViewCopies::decode(&file, b"token").unwrap();
@@ -139,7 +139,7 @@ mod tests {
         assert_eq!((recall(&read, "dc2/web", 59), recall(&read, "dc2/db", 60)), (None, None));
 
         let mut early = ViewCopies::default();
-        early.learn(view("web", 600_000, 7));
+        early.insert(view("web", 600_000, 7));
         assert_eq!(
             recall(&early, "dc2/web", 3600),
             None,
@@ -153,14 +153,14 @@ mod tests {
     fn only_other_content_is_a_change_and_the_oldest_is_evicted() {
         let mut saved = ViewCopies::default();
         for n in 0..=MAX_VIEWS as u64 {
-            saved.learn(view(&n.to_string(), 1_000 + n, 1));
+            saved.insert(view(&n.to_string(), 1_000 + n, 1));
         }
         assert_eq!(saved.views.len(), MAX_VIEWS);
         assert!(saved.recall(TopicKind::ServiceHealth, "dc2/0", 0, Duration::MAX).is_none());
         saved.changed = false;
-        saved.learn(view("5", 90_000, 1));
+        saved.insert(view("5", 90_000, 1));
         assert!(!saved.changed, "it is only newer");
-        saved.learn(view("5", 90_000, 2));
+        saved.insert(view("5", 90_000, 2));
         assert!(saved.changed);
     }
 }

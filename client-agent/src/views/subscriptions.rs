@@ -173,8 +173,7 @@ impl Views {
 
     /// The same views for a request with this trace. Streams opened for it belong to the trace.
     #[must_use]
-    // rename-later: with_trace
-    pub fn under(&self, trace: Trace) -> Self {
+    pub fn with_trace(&self, trace: Trace) -> Self {
         Self(self.0.clone(), Some(trace))
     }
 
@@ -234,15 +233,14 @@ impl Views {
 
     /// A service from memory, if its view is open.
     pub fn peek_service(&self, dc: &str, name: &str) -> Option<Arc<ServiceView>> {
-        match self.look_service(dc, name) {
+        match self.cached_service(dc, name) {
             Lookup::Warm(live) => Some(live.value),
             Lookup::Failed(_) | Lookup::Cold => None,
         }
     }
 
     /// Looks a service up in memory. A service that does not exist has no instances. `dc` and `name` are in lower case.
-    // rename-later: cached_service
-    pub fn look_service(&self, dc: &str, name: &str) -> Lookup<ServiceView> {
+    pub fn cached_service(&self, dc: &str, name: &str) -> Lookup<ServiceView> {
         let inner = &*self.0;
         let key = key(dc, name);
         let now = Instant::now();
@@ -267,8 +265,7 @@ impl Views {
     }
 
     /// Looks a node up in memory. `dc` and `name` are in lower case.
-    // rename-later: cached_node
-    pub fn look_node(&self, dc: &str, name: &str) -> Lookup<NodeView> {
+    pub fn cached_node(&self, dc: &str, name: &str) -> Lookup<NodeView> {
         let inner = &*self.0;
         let key = key(dc, name);
         let now = Instant::now();
@@ -291,7 +288,7 @@ impl Views {
         deadline: Instant,
     ) -> Result<ViewValue<ServiceView>, ViewError> {
         let live = self.live_service(&self.dc(dc), name, deadline).await?;
-        Ok(live.fresh(Instant::now()))
+        Ok(live.with_age(Instant::now()))
     }
 
     /// Waits until the open view of a service meets the condition. Returns early if there is no view, or its stream is down or silent.
@@ -310,7 +307,7 @@ impl Views {
         deadline: Instant,
     ) -> Result<ViewValue<NodeView>, ViewError> {
         let live = self.live_node(&self.dc(dc), name, deadline).await?;
-        Ok(live.fresh(Instant::now()))
+        Ok(live.with_age(Instant::now()))
     }
 
     /// The names of all services of a datacenter; waits for the first snapshot.
@@ -331,7 +328,7 @@ impl Views {
         live.view_version.touch(now);
         match self.0.check_age(now, &dc, live) {
             Lookup::Failed(error) => Err(error),
-            Lookup::Warm(live) => Ok(live.fresh(now)),
+            Lookup::Warm(live) => Ok(live.with_age(now)),
             Lookup::Cold => Err(ViewError::Stopped),
         }
     }
@@ -344,7 +341,7 @@ impl Views {
         deadline: Instant,
     ) -> Result<LiveValue<ServiceView>, ViewError> {
         let name = name.to_lowercase();
-        match self.look_service(dc, &name) {
+        match self.cached_service(dc, &name) {
             Lookup::Warm(live) => return Ok(live),
             Lookup::Failed(error) => return Err(error),
             Lookup::Cold => {}
@@ -416,7 +413,7 @@ impl Views {
     /// [`Views::node`], with the version of the view.
     pub async fn live_node(&self, dc: &str, name: &str, deadline: Instant) -> Result<LiveValue<NodeView>, ViewError> {
         let lower = name.to_lowercase();
-        match self.look_node(dc, &lower) {
+        match self.cached_node(dc, &lower) {
             Lookup::Warm(live) => return Ok(live),
             Lookup::Failed(error) => return Err(error),
             Lookup::Cold => {}
@@ -601,7 +598,7 @@ fn save_copies<C: Topic>(inner: &Inner) {
 fn save_copy<C: Topic>(inner: &Inner, key: &str, live: &LiveValue<C::Value>, reader: Reader) {
     if key.split_once('/').is_some_and(|(dc, _)| dc != inner.datacenter) {
         let age = live.age(Instant::now()).unwrap_or_default();
-        inner.saved.learn(C::KIND, key, live.index, age, C::to_snapshot(&live.value), reader);
+        inner.saved.insert(C::KIND, key, live.index, age, C::to_snapshot(&live.value), reader);
     }
 }
 
@@ -620,8 +617,8 @@ async fn report_metrics(inner: Arc<Inner>) {
             metrics::gauge!("causeway_views", "datacenter" => dc.clone()).set(f64::from(*views));
             metrics::gauge!("causeway_views_oldest_age_seconds", "datacenter" => dc.clone()).set(oldest.as_secs_f64());
         }
-        job.queued(by_datacenter.values().map(|seen| u64::from(seen.0)).sum());
-        job.ran(now);
+        job.set_queue_len(by_datacenter.values().map(|seen| u64::from(seen.0)).sum());
+        job.record_success(now);
     }
 }
 

@@ -43,7 +43,7 @@ use parking_lot::RwLock;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::view::{self, BEHIND, State};
+use super::view::{self, STALE_THRESHOLD, State};
 use super::{ViewError, ViewValue};
 
 const SHARD_COUNT: usize = 16;
@@ -85,8 +85,7 @@ impl ViewVersion {
     }
 
     /// Records that the stream sent something.
-    // rename-later: record_event
-    pub fn hear(&self, now: Instant) {
+    pub fn record_event(&self, now: Instant) {
         self.last_event_ms.store(self.millis(now), Ordering::Release);
     }
 
@@ -96,7 +95,7 @@ impl ViewVersion {
         let now = self.stream_time(now);
         let silence =
             Duration::from_millis(self.millis(now).saturating_sub(self.last_event_ms.load(Ordering::Acquire)));
-        (silence >= BEHIND).then_some(silence)
+        (silence >= STALE_THRESHOLD).then_some(silence)
     }
 
     /// Changes whenever the content, or the state of its stream, changes.
@@ -155,8 +154,7 @@ impl<T> LiveValue<T> {
     }
 
     /// The value with its age.
-    // rename-later: with_age
-    pub fn fresh(self, now: Instant) -> ViewValue<T> {
+    pub fn with_age(self, now: Instant) -> ViewValue<T> {
         let age = self.age(now);
         ViewValue { value: self.value, index: self.index, age, down: self.down.filter(|_| age.is_some()) }
     }
@@ -204,7 +202,7 @@ impl<T> Slot<T> {
                 index: 0,
                 up: false,
                 behind: false,
-                heard: None,
+                confirmed_at: None,
                 down: None,
             }),
             progress: watch::Sender::new(Progress::Waiting),
@@ -226,7 +224,7 @@ impl<T> Slot<T> {
     pub(super) fn live(&self) -> Option<LiveValue<T>> {
         let version = self.view_version.version();
         let state = self.state.load();
-        let State { index, up, behind, heard: confirmed_at, down, .. } = **state;
+        let State { index, up, behind, confirmed_at, down, .. } = **state;
         let value = state.value.clone()?;
         let view_version = self.view_version.clone();
         Some(LiveValue { value, index, up, behind, confirmed_at, down, view_version, version })
@@ -387,14 +385,21 @@ mod tests {
     fn content_ages_while_the_machine_is_suspended() {
         const HOUR: Duration = Duration::from_secs(3600);
         let slot = Slot::new(*START, || HOUR, CancellationToken::new(), 0);
-        slot.view_version.hear(*START);
+        slot.view_version.record_event(*START);
         for up in [true, false] {
             let heard = Some(*START);
-            slot.publish(State { value: Some(Arc::new(1)), index: 1, up, behind: false, heard, down: None });
+            slot.publish(State {
+                value: Some(Arc::new(1)),
+                index: 1,
+                up,
+                behind: false,
+                confirmed_at: heard,
+                down: None,
+            });
             assert_eq!(slot.live().unwrap().age(*START), Some(HOUR), "up: {up}");
         }
         assert_eq!(slot.view_version.silence(*START), Some(HOUR));
-        slot.view_version.hear(*START + HOUR);
+        slot.view_version.record_event(*START + HOUR);
         assert_eq!(slot.view_version.silence(*START), None);
     }
 
@@ -404,11 +409,12 @@ mod tests {
         let start = *START;
         let at = |seconds| start + Duration::from_secs(seconds);
         let slot = Slot::new(start, || Duration::ZERO, CancellationToken::new(), 0);
-        let view = |up| State { value: Some(Arc::new(1)), index: 1, up, behind: false, heard: Some(at(1)), down: None };
-        slot.view_version.hear(at(1));
+        let view =
+            |up| State { value: Some(Arc::new(1)), index: 1, up, behind: false, confirmed_at: Some(at(1)), down: None };
+        slot.view_version.record_event(at(1));
         slot.publish(view(true));
         // Later events change nothing, so they are not published.
-        slot.view_version.hear(at(5));
+        slot.view_version.record_event(at(5));
         let age = |now| slot.live().unwrap().age(now);
         assert_eq!((age(at(5)), age(at(6))), (None, None));
         assert_eq!(age(at(65)), Some(Duration::from_secs(60)));

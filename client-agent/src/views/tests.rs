@@ -63,7 +63,7 @@ async fn views_show_what_was_written_here() {
     }
     // A stream that is down is not waited for.
     s.fake.refuse("dc1", Some(Reason::Unreachable));
-    until("the stream is down", || matches!(s.views.look_service("dc1", "web"), Lookup::Warm(l) if !l.up)).await;
+    until("the stream is down", || matches!(s.views.cached_service("dc1", "web"), Lookup::Warm(l) if !l.up)).await;
     s.views.record_write("web", u64::MAX);
     s.views.wait_for_writes(["web"]).await;
 }
@@ -92,7 +92,7 @@ async fn names_that_do_not_exist_cost_no_streams() {
     until("only the names are kept", || s.views.len() == 1).await;
     // A name that comes into being is found.
     s.fake.put("dc1", instance("n1", "10.0.0.1", "x", "nope7", 1));
-    until("the name arrives", || matches!(s.views.look_service("dc1", "nope7"), Lookup::Cold)).await;
+    until("the name arrives", || matches!(s.views.cached_service("dc1", "nope7"), Lookup::Cold)).await;
     assert_eq!(s.views.service(None, "nope7", soon()).await.unwrap().value.instances.len(), 1);
 }
 
@@ -103,7 +103,7 @@ async fn nodes_and_their_absence() {
     assert_eq!(fresh.value.node.as_ref().unwrap().address, "10.0.0.1");
     assert!(s.views.node(None, "nope", soon()).await.unwrap().value.node.is_none());
     let before = s.fake.streams.load(Ordering::SeqCst);
-    until("the absence is remembered", || matches!(s.views.look_node("dc1", "nope"), Lookup::Warm(_))).await;
+    until("the absence is remembered", || matches!(s.views.cached_node("dc1", "nope"), Lookup::Warm(_))).await;
     assert!(s.views.node(None, "nope", soon()).await.unwrap().value.node.is_none());
     assert_eq!(s.fake.streams.load(Ordering::SeqCst), before);
     until("no stream stays", || s.views.len() == 1).await;
@@ -114,12 +114,12 @@ async fn a_broken_stream_leaves_the_old_content_and_comes_back() {
     let s = stage();
     s.views.service(None, "web", soon()).await.unwrap();
     s.fake.refuse("dc1", Some(Reason::Unreachable));
-    until("the stream is down", || matches!(s.views.look_service("dc1", "web"), Lookup::Warm(l) if !l.up)).await;
+    until("the stream is down", || matches!(s.views.cached_service("dc1", "web"), Lookup::Warm(l) if !l.up)).await;
     let fresh = s.views.service(None, "web", soon()).await.unwrap();
     assert_eq!(fresh.value.instances.len(), 1);
     assert!(fresh.age.is_some_and(|a| a < TEST_TIMEOUT));
     s.fake.refuse("dc1", None);
-    until("the stream is up again", || matches!(s.views.look_service("dc1", "web"), Lookup::Warm(l) if l.up)).await;
+    until("the stream is up again", || matches!(s.views.cached_service("dc1", "web"), Lookup::Warm(l) if l.up)).await;
 }
 
 /// Names of a removed datacenter disappear at once, unlike those of an unreachable one.
@@ -242,7 +242,7 @@ async fn names_that_other_agents_knew_are_known() {
     s.fake.refuse("dc2", Some(Reason::Unreachable));
     let old = s.views.service(Some("dc2"), "db", soon()).await.unwrap();
     assert!(old.value.instances.len() == 1 && old.age.is_some_and(|reported| reported >= age), "{:?}", old.age);
-    until("the reason", || matches!(s.views.look_service("dc2", "db"), Lookup::Warm(live) if live.down.is_some()))
+    until("the reason", || matches!(s.views.cached_service("dc2", "db"), Lookup::Warm(live) if live.down.is_some()))
         .await;
     s.fake.put("dc2", instance("n3", "10.2.0.3", "d1", "db", 80));
     s.fake.refuse("dc2", None);
@@ -295,7 +295,7 @@ async fn an_agent_that_restarts_while_a_datacenter_is_cut_off_takes_the_newer_co
         before.open(file.clone(), None);
         let upsert = vec![instance("saved", "10.2.0.9", "w1", "Web", 80)];
         let content = Change::ServiceHealth(ServiceHealthChange { upsert, remove: Vec::new() });
-        before.learn(
+        before.insert(
             TopicKind::ServiceHealth,
             "dc2/web",
             7,

@@ -60,11 +60,9 @@ use causeway_proto::view::view_event::Change;
 use causeway_proto::view::{NamesChange, NodeChange, ServiceHealthChange, TopicKind, ViewEvent};
 
 /// A stream that is silent for this long counts as broken. Servers send a heartbeat at least once a second.
-// rename-later: STREAM_TIMEOUT
-pub const SILENCE: Duration = Duration::from_secs(4);
+pub const STREAM_TIMEOUT: Duration = Duration::from_secs(4);
 /// A stream that is silent for this long is not broken yet, but its content no longer counts as current.
-// rename-later: STALE_THRESHOLD
-pub const BEHIND: Duration = Duration::from_secs(2);
+pub const STALE_THRESHOLD: Duration = Duration::from_secs(2);
 /// Heartbeats of a server without a leader all imply the same time of last contact, give or take their time in flight.
 const HEARTBEAT_TRANSIT_TOLERANCE: Duration = Duration::from_millis(500);
 /// A server that does not know the age of its data sends a larger value.
@@ -261,23 +259,22 @@ pub struct State<T> {
     /// Whether the stream is up but silent.
     pub behind: bool,
     /// When the stream last confirmed the content; updated only while it is down or silent.
-    // rename-later: confirmed_at
-    pub heard: Option<Instant>,
+    pub confirmed_at: Option<Instant>,
     /// Why the stream is down; `None` while it is up and before the first one.
     pub down: Option<Reason>,
 }
 
 impl<T> Clone for State<T> {
     fn clone(&self) -> Self {
-        let Self { index, up, behind, heard, down, .. } = *self;
-        Self { value: self.value.clone(), index, up, behind, heard, down }
+        let Self { index, up, behind, confirmed_at: heard, down, .. } = *self;
+        Self { value: self.value.clone(), index, up, behind, confirmed_at: heard, down }
     }
 }
 
 impl<T> State<T> {
     /// Time since the stream last confirmed the content; `None` while it is current.
     pub fn age(&self, now: Instant) -> Option<Duration> {
-        (!self.up || self.behind).then(|| age(now, self.heard))
+        (!self.up || self.behind).then(|| age(now, self.confirmed_at))
     }
 }
 
@@ -309,7 +306,8 @@ pub struct Machine<C> {
 /// The time as of which the data of a server is complete, if it reported a staleness of `contact` at `now` and that is too much to count as
 /// current. `unknown`: in its place, if the server cannot tell.
 fn lags_since(now: Instant, contact: Duration, unknown: Instant) -> Option<Instant> {
-    (contact > BEHIND).then(|| now.checked_sub(contact).filter(|_| contact < UNKNOWN_AGE_THRESHOLD).unwrap_or(unknown))
+    (contact > STALE_THRESHOLD)
+        .then(|| now.checked_sub(contact).filter(|_| contact < UNKNOWN_AGE_THRESHOLD).unwrap_or(unknown))
 }
 
 /// Whether to publish a new state.
@@ -362,7 +360,7 @@ impl<C: Content> Machine<C> {
     /// Handles one event of the stream.
     pub fn handle(&mut self, now: Instant, event: ViewEvent) -> Result<Effect, Violation> {
         // The event may have arrived at any time since the previous one, so it does not prove that the content is current.
-        if self.last_event.is_some_and(|last| now.saturating_duration_since(last) >= SILENCE) {
+        if self.last_event.is_some_and(|last| now.saturating_duration_since(last) >= STREAM_TIMEOUT) {
             return Err(Violation::Late);
         }
         self.last_event = Some(now);
@@ -452,7 +450,7 @@ impl<C: Content> Machine<C> {
         let was_up = std::mem::take(&mut self.up);
         self.behind = false;
         let before = self.down.replace(reason);
-        if was_up || (self.is_whole() && before != Some(reason)) { Effect::Publish } else { Effect::Quiet }
+        if was_up || (self.has_content() && before != Some(reason)) { Effect::Publish } else { Effect::Quiet }
     }
 
     /// Whether the last snapshot said that the subject does not exist, so that the stream can be closed.
@@ -461,18 +459,17 @@ impl<C: Content> Machine<C> {
     }
 
     /// Whether there is content to serve.
-    // rename-later: has_content
-    pub fn is_whole(&self) -> bool {
+    pub fn has_content(&self) -> bool {
         self.content.is_some()
     }
 
     /// Maximum age of content that may replace the current one; `None`: nothing may. Copies of one stream differ by less than
     /// [`STALE_THRESHOLD`].
     pub fn max_replacement_age(&self, now: Instant) -> Option<Duration> {
-        if !self.is_whole() {
+        if !self.has_content() {
             return Some(Duration::MAX);
         }
-        now.saturating_duration_since(self.confirmed_at?).checked_sub(BEHIND)
+        now.saturating_duration_since(self.confirmed_at?).checked_sub(STALE_THRESHOLD)
     }
 
     /// The state to publish.
@@ -482,7 +479,7 @@ impl<C: Content> Machine<C> {
             index: self.index,
             up: self.up,
             behind: self.behind,
-            heard: self.confirmed_at,
+            confirmed_at: self.confirmed_at,
             down: self.down,
         }
     }
@@ -490,14 +487,14 @@ impl<C: Content> Machine<C> {
     /// Panics if an invariant of this module does not hold. For simulations and tests; the product never calls it.
     pub fn check_invariants(&self) {
         if self.up {
-            assert!(self.is_whole(), "the stream is up without a complete snapshot");
+            assert!(self.has_content(), "the stream is up without a complete snapshot");
             assert_eq!(self.down, None, "the stream is up, but has a reason to be down");
             assert!(self.behind || self.confirmed_at.is_some(), "the content is current, but was never confirmed");
         } else {
             assert!(!self.behind, "a stream that is down counts as behind");
         }
 
-        if !self.is_whole() {
+        if !self.has_content() {
             assert_eq!(self.confirmed_at, None, "a view without content has a time of confirmation");
             assert!(!self.is_absent, "the subject counts as absent without a snapshot");
         }
@@ -507,7 +504,7 @@ impl<C: Content> Machine<C> {
 
 /// Delay before retry `attempt` (from 1): doubles from 50 ms to 5 s, with jitter down to half of it (`jitter` in 0..=1).
 pub fn backoff(attempt: u32, jitter: f64) -> Duration {
-    causeway_util::backoff::pause(Duration::from_millis(50), Duration::from_secs(5), attempt, jitter)
+    causeway_util::backoff::delay(Duration::from_millis(50), Duration::from_secs(5), attempt, jitter)
 }
 
 #[cfg(test)]

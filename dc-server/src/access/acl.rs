@@ -160,7 +160,7 @@ pub fn identify(state: &State, token: &Token, datacenter: &str, default: Default
         accessor: token.accessor_id.clone(),
         local: token.local,
         expires_ms: token.expiration_time_ms,
-        authorizer: Arc::new(authorizer.of_token(&token.accessor_id)),
+        authorizer: Arc::new(authorizer.with_accessor(&token.accessor_id)),
         primary_reply: None,
     })
 }
@@ -178,7 +178,7 @@ pub fn identify_remote(
         accessor: reply.accessor_id.clone(),
         local: reply.local,
         expires_ms,
-        authorizer: Arc::new(authorizer.of_token(&reply.accessor_id)),
+        authorizer: Arc::new(authorizer.with_accessor(&reply.accessor_id)),
         primary_reply: Some(Arc::new(reply)),
     })
 }

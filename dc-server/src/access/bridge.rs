@@ -124,7 +124,7 @@ impl Bridge {
             return Ok((None, None));
         }
         let Some(identity) = self.tokens.resolve(meta).await? else { return Ok((None, None)) };
-        if identity.authorizer.is_everything() {
+        if identity.authorizer.allows_everything() {
             return Ok((Some(identity), None));
         }
 

@@ -1,6 +1,6 @@
 //! The datacenter at the other end of the link over which a call arrived.
 
-use causeway_proto::meta::{FROM, SECRETS, neighbour};
+use causeway_proto::meta::{FROM, SECRETS, direct_caller};
 use http::HeaderMap;
 
 /// Such a datacenter, authenticated by its certificate at our gateway; an extension of the request. Other callers in the chain
@@ -17,6 +17,6 @@ impl Neighbour {
     /// Reads the headers of a call that arrived through one of our gateways.
     pub(crate) fn of(headers: &HeaderMap) -> Option<Self> {
         let from = headers.get(FROM)?.to_str().ok()?;
-        Some(Self { datacenter: neighbour(from).to_ascii_lowercase(), secrets: headers.contains_key(SECRETS) })
+        Some(Self { datacenter: direct_caller(from).to_ascii_lowercase(), secrets: headers.contains_key(SECRETS) })
     }
 }

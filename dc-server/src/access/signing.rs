@@ -26,8 +26,8 @@ mod tests {
     fn fifty_in_a_second() {
         let mut bucket = Bucket::new(ISSUE_RATE);
         let now = Instant::now();
-        assert_eq!((0..200).filter(|_| bucket.take(now)).count(), 50);
-        assert_eq!((0..200).filter(|_| bucket.take(now + Duration::from_millis(500))).count(), 25);
-        assert_eq!((0..200).filter(|_| bucket.take(now + Duration::from_secs(60))).count(), 50);
+        assert_eq!((0..200).filter(|_| bucket.try_acquire(now)).count(), 50);
+        assert_eq!((0..200).filter(|_| bucket.try_acquire(now + Duration::from_millis(500))).count(), 25);
+        assert_eq!((0..200).filter(|_| bucket.try_acquire(now + Duration::from_secs(60))).count(), 50);
     }
 }

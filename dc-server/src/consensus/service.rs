@@ -87,7 +87,7 @@ impl Follower {
             AppendEntriesResponse::HigherVote(vote) => (Outcome::HigherVote, None, Some(vote)),
         };
         if outcome != Outcome::HigherVote {
-            self.contact.note(call, self.applied.index());
+            self.contact.record_call(call, self.applied.index());
         }
         wire::AppendReply {
             outcome: outcome.into(),

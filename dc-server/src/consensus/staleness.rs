@@ -47,8 +47,7 @@ impl Staleness {
     ///
     /// Hearing the leader proves nothing by itself. A server that was away hears it at once but may have much to fetch, and the
     /// first call after a link was repaired may have been sent before it broke.
-    // rename-later: record_call
-    pub fn heard(&mut self, call: Call, applied: u64) -> Option<u64> {
+    pub fn record_call(&mut self, call: Call, applied: u64) -> Option<u64> {
         if let Some((_, then)) = self.ahead.filter(|(index, _)| *index <= applied) {
             self.at = self.at.max(Some(then));
             self.ahead = None;
@@ -110,7 +109,7 @@ mod tests {
     fn known() -> Staleness {
         let mut fresh = Staleness::default();
         for came in [1, 26, 51] {
-            assert_eq!(fresh.heard(call(came, 1, 0), 0), None, "of how fast the way is nobody knows yet");
+            assert_eq!(fresh.record_call(call(came, 1, 0), 0), None, "of how fast the way is nobody knows yet");
         }
         fresh
     }
@@ -118,46 +117,50 @@ mod tests {
     #[test]
     fn who_is_up_to_date_is_as_fresh_as_the_call() {
         let mut fresh = known();
-        assert_eq!(fresh.heard(call(100, 1, 7), 7), Some(100));
-        assert_eq!(fresh.heard(call(200, 1, 7), 9), Some(200));
+        assert_eq!(fresh.record_call(call(100, 1, 7), 7), Some(100));
+        assert_eq!(fresh.record_call(call(200, 1, 7), 9), Some(200));
         // The leader does not state when it sent the call.
-        assert_eq!(fresh.heard(Call { sent: 0, ..call(300, 1, 7) }, 9), Some(300));
+        assert_eq!(fresh.record_call(Call { sent: 0, ..call(300, 1, 7) }, 9), Some(300));
     }
 
     /// Under load the store always lags a little: it reaches the commit index of one call by one of the next.
     #[test]
     fn who_is_a_little_behind_is_as_fresh_as_a_call_before() {
         let mut fresh = known();
-        assert_eq!(fresh.heard(call(100, 1, 10), 9), None);
-        assert_eq!(fresh.heard(call(200, 1, 20), 15), Some(100));
-        assert_eq!(fresh.heard(call(300, 1, 30), 25), Some(200));
+        assert_eq!(fresh.record_call(call(100, 1, 10), 9), None);
+        assert_eq!(fresh.record_call(call(200, 1, 20), 15), Some(100));
+        assert_eq!(fresh.record_call(call(300, 1, 30), 25), Some(200));
     }
 
     /// Away until 1000, then hears the leader every 100 ms while it fetches the missing entries.
     #[test]
     fn who_catches_up_is_as_old_as_what_it_has() {
         let mut fresh = known();
-        assert_eq!(fresh.heard(call(100, 1, 5), 5), Some(100));
+        assert_eq!(fresh.record_call(call(100, 1, 5), 5), Some(100));
         for (at, applied) in [(1000, 5), (1100, 40), (1200, 80)] {
-            assert_eq!(fresh.heard(call(at, 1, 100 + at), applied), Some(100), "{at}");
+            assert_eq!(fresh.record_call(call(at, 1, 100 + at), applied), Some(100), "{at}");
         }
-        assert_eq!(fresh.heard(call(1300, 1, 1400), 1399), Some(1000), "all that was committed when it came back");
-        assert_eq!(fresh.heard(call(1400, 1, 1400), 1400), Some(1400));
+        assert_eq!(
+            fresh.record_call(call(1300, 1, 1400), 1399),
+            Some(1000),
+            "all that was committed when it came back"
+        );
+        assert_eq!(fresh.record_call(call(1400, 1, 1400), 1400), Some(1400));
     }
 
     /// Messages in flight when the link broke arrive after its repair, and say nothing about the present.
     #[test]
     fn a_call_that_was_long_under_way_is_as_old_as_it_is() {
         let mut fresh = known();
-        assert_eq!(fresh.heard(call(100, 1, 5), 5), Some(100));
-        assert_eq!(fresh.heard(call(3000, 2801, 5), 5), Some(200));
-        assert_eq!(fresh.heard(call(3100, 1, 5), 5), Some(3100));
+        assert_eq!(fresh.record_call(call(100, 1, 5), 5), Some(100));
+        assert_eq!(fresh.record_call(call(3000, 2801, 5), 5), Some(200));
+        assert_eq!(fresh.record_call(call(3100, 1, 5), 5), Some(3100));
         // Another leader has another clock.
         let other = |came| Call { leader: (2, 8), sent: came + 99_000, ..call(came, 1, 5) };
         for came in [3200, 3300, 3400] {
-            assert_eq!(fresh.heard(other(came), 5), Some(3100));
+            assert_eq!(fresh.record_call(other(came), 5), Some(3100));
         }
-        assert_eq!(fresh.heard(other(3500), 5), Some(3500));
+        assert_eq!(fresh.record_call(other(3500), 5), Some(3500));
     }
 
     /// A resumed server receives all at once what a new leader sent meanwhile.
@@ -165,12 +168,12 @@ mod tests {
     fn calls_that_waited_together_do_not_say_how_fast_the_way_is() {
         let mut fresh = Staleness::default();
         for sent in 0..10 {
-            assert_eq!(fresh.heard(call(2000 + sent, 2000 - 100 * sent, 5), 5), None);
+            assert_eq!(fresh.record_call(call(2000 + sent, 2000 - 100 * sent, 5), 5), None);
         }
         for came in [2100, 2200, 2300] {
-            assert_eq!(fresh.heard(call(came, 1, 5), 5), None);
+            assert_eq!(fresh.record_call(call(came, 1, 5), 5), None);
         }
-        assert_eq!(fresh.heard(call(2400, 1, 5), 5), Some(2400));
+        assert_eq!(fresh.record_call(call(2400, 1, 5), 5), Some(2400));
     }
 
     /// A leader that gets late answers dates each call at a later quorum, all of them long ago.
@@ -178,7 +181,7 @@ mod tests {
     fn backdated_calls_do_not_say_how_fast_the_way_is() {
         let mut fresh = Staleness::default();
         for (came, delay) in [(2000, 1600), (2030, 1000), (2800, 660), (3100, 900)] {
-            assert_eq!(fresh.heard(call(came, delay, 5), 5), None, "{came}");
+            assert_eq!(fresh.record_call(call(came, delay, 5), 5), None, "{came}");
         }
     }
 
@@ -187,25 +190,25 @@ mod tests {
     fn a_leader_without_a_quorum_makes_nobody_fresh() {
         let mut early = known();
         let mut late = Staleness::default();
-        assert_eq!(early.heard(call(100, 1, 5), 5), Some(100));
+        assert_eq!(early.record_call(call(100, 1, 5), 5), Some(100));
         let end = 10 * LATENCY_WINDOW_MS;
         for came in (1000..end).step_by(100) {
             let call = call(came, came - 99, 5);
-            assert_eq!((early.heard(call, 5), late.heard(call, 5)), (Some(100), None), "{came}");
+            assert_eq!((early.record_call(call, 5), late.record_call(call, 5)), (Some(100), None), "{came}");
         }
         // It has a quorum again.
         for came in [end, end + 100, end + 200] {
             let call = call(came, 1, 5);
-            assert_eq!((early.heard(call, 5), late.heard(call, 5)), (Some(came), None));
+            assert_eq!((early.record_call(call, 5), late.record_call(call, 5)), (Some(came), None));
         }
-        assert_eq!(late.heard(call(end + 300, 1, 5), 5), Some(end + 300));
+        assert_eq!(late.record_call(call(end + 300, 1, 5), 5), Some(end + 300));
     }
 
     #[test]
     fn a_leader_that_was_just_elected_says_nothing() {
         let mut fresh = known();
-        assert_eq!(fresh.heard(Call { committed: None, ..call(100, 1, 0) }, 5), None);
-        assert_eq!(fresh.heard(call(200, 1, 5), 5), Some(200));
+        assert_eq!(fresh.record_call(Call { committed: None, ..call(100, 1, 0) }, 5), None);
+        assert_eq!(fresh.record_call(call(200, 1, 5), 5), Some(200));
     }
 
     /// One second of drift a minute, for an hour.
@@ -215,7 +218,7 @@ mod tests {
         let mut worst = 0;
         for came in (100..3_600_000_u64).step_by(100) {
             let sent = AHEAD + came - came / 60;
-            let at = fresh.heard(Call { leader: (1, 7), sent, came, committed: Some(5) }, 5).unwrap();
+            let at = fresh.record_call(Call { leader: (1, 7), sent, came, committed: Some(5) }, 5).unwrap();
             worst = worst.max(came - at);
         }
         assert!(worst <= 1100, "{worst}");

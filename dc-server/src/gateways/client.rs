@@ -89,10 +89,13 @@ impl Gateways {
                     Ok(reply) => return Ok(reply),
                     Err(status) => status,
                 };
-                match Reason::of(&status) {
+                match Reason::from_status(&status) {
                     Reason::Draining => {}
                     reason if may_try_another(reason, true) => {
-                        if refused.as_ref().is_none_or(|earlier| priority(reason) >= priority(Reason::of(earlier))) {
+                        if refused
+                            .as_ref()
+                            .is_none_or(|earlier| priority(reason) >= priority(Reason::from_status(earlier)))
+                        {
                             refused = Some(status);
                         }
                     }
@@ -109,7 +112,8 @@ impl Gateways {
 macro_rules! client {
     ($client:ident::$method:ident) => {
         |channel, request| async move {
-            let mut client = $client::new(channel).max_decoding_message_size(causeway_proto::channel::MAX_MESSAGE);
+            let mut client =
+                $client::new(channel).max_decoding_message_size(causeway_proto::channel::MAX_MESSAGE_BYTES);
             client.$method(request).await
         }
     };

@@ -63,8 +63,7 @@ pub struct HealthHistory {
 
 impl HealthHistory {
     /// Records the health of the servers, and reports it for operators.
-    // rename-later: record_health
-    pub fn note(
+    pub fn record_health(
         &mut self,
         now: Instant,
         leader: LeaderState,
@@ -162,8 +161,12 @@ mod tests {
     #[test]
     fn who_is_healthy() {
         let healthy = |third: ObservedServer| {
-            let reply =
-                HealthHistory::default().note(Instant::now(), leader(), &defaults(), &[seen(1), seen(2), third]);
+            let reply = HealthHistory::default().record_health(
+                Instant::now(),
+                leader(),
+                &defaults(),
+                &[seen(1), seen(2), third],
+            );
             assert_eq!(reply.healthy, reply.servers[2].healthy);
             (reply.healthy, reply.failure_tolerance)
         };
@@ -179,7 +182,10 @@ mod tests {
         // An unhealthy learner does not reduce the fault tolerance.
         assert_eq!(healthy(ObservedServer { voter: false, report: None, ..seen(3) }), (false, 0));
         let four = [seen(1), seen(2), seen(4), ObservedServer { voter: false, report: None, ..seen(3) }];
-        assert_eq!(HealthHistory::default().note(Instant::now(), leader(), &defaults(), &four).failure_tolerance, 1);
+        assert_eq!(
+            HealthHistory::default().record_health(Instant::now(), leader(), &defaults(), &four).failure_tolerance,
+            1
+        );
     }
 
     #[test]
@@ -190,19 +196,19 @@ mod tests {
         let stable = |history: &HealthHistory, s| {
             history.stable(after(s), Duration::from_secs(10)).into_iter().collect::<Vec<_>>()
         };
-        history.note(now, leader(), &defaults(), &[seen(1), seen(3)]);
+        history.record_health(now, leader(), &defaults(), &[seen(1), seen(3)]);
         assert_eq!(stable(&history, 9), [] as [u64; 0]);
         assert_eq!(stable(&history, 10), [1, 3]);
         // After an unhealthy moment the time starts again.
-        history.note(after(11), leader(), &defaults(), &[seen(1), ObservedServer { report: None, ..seen(3) }]);
+        history.record_health(after(11), leader(), &defaults(), &[seen(1), ObservedServer { report: None, ..seen(3) }]);
         assert_eq!(stable(&history, 30), [1]);
         let later = LeaderState { unix_ms: 19_000, ..leader() };
-        let reply = history.note(after(12), later, &defaults(), &[seen(1), seen(3)]);
+        let reply = history.record_health(after(12), later, &defaults(), &[seen(1), seen(3)]);
         assert_eq!((reply.servers[0].stable_since_ms, reply.servers[1].stable_since_ms), (7000, 19_000));
         assert_eq!(stable(&history, 21), [1]);
         assert_eq!(stable(&history, 22), [1, 3]);
         // Former servers are forgotten.
-        history.note(after(23), leader(), &defaults(), &[seen(1)]);
+        history.record_health(after(23), leader(), &defaults(), &[seen(1)]);
         assert_eq!(stable(&history, 40), [1]);
     }
 

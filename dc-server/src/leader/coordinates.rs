@@ -36,8 +36,7 @@ impl PendingCoordinates {
     }
 
     /// Adds an update, or drops it if there is no room: its agent sends it again.
-    // rename-later: add_update
-    pub(crate) fn note(&self, update: NodeCoordinate) {
+    pub(crate) fn add_update(&self, update: NodeCoordinate) {
         let NodeCoordinate { node, segment, coord } = update;
         let (Some(coord), key) = (coord, (node, segment)) else { return };
         let mut pending = self.lock();
@@ -99,7 +98,7 @@ mod tests {
         let pending = PendingCoordinates::default();
         let mut written = std::collections::BTreeSet::new();
         for _ in 0..2 {
-            (0..1000).for_each(|n| pending.note(update(&format!("n{n:03}"), 1.0)));
+            (0..1000).for_each(|n| pending.add_update(update(&format!("n{n:03}"), 1.0)));
             let (batches, dropped) = pending.take();
             assert_eq!(dropped, 1000 - MAX_BATCH_COORDINATES * MAX_BATCHES);
             written.extend(batches.into_iter().flat_map(|batch| batch.updates).map(|update| update.node));
@@ -112,22 +111,22 @@ mod tests {
         let pending = PendingCoordinates::default();
         assert_eq!(pending.take(), (vec![], 0));
         for n in 0..300 {
-            pending.note(update(&format!("n{n:03}"), 1.0));
-            pending.note(update(&format!("n{n:03}"), 2.0));
+            pending.add_update(update(&format!("n{n:03}"), 1.0));
+            pending.add_update(update(&format!("n{n:03}"), 2.0));
         }
-        pending.note(NodeCoordinate::default());
+        pending.add_update(NodeCoordinate::default());
         let (batches, dropped) = pending.take();
         assert_eq!(batches.iter().map(|b| b.updates.len()).collect::<Vec<_>>(), [128, 128, 44]);
         assert_eq!((&batches[0].updates[0], dropped), (&update("n000", 2.0), 0));
         for n in 0..MAX_PENDING_COORDINATES + 10 {
-            pending.note(update(&n.to_string(), 1.0));
+            pending.add_update(update(&n.to_string(), 1.0));
         }
         let (batches, dropped) = pending.take();
         assert_eq!(
             (batches.len(), dropped),
             (MAX_BATCHES, MAX_PENDING_COORDINATES - MAX_BATCH_COORDINATES * MAX_BATCHES)
         );
-        pending.note(update("a", 1.0));
+        pending.add_update(update("a", 1.0));
         pending.clear();
         assert_eq!(pending.take().0.len(), 0);
     }
@@ -137,7 +136,7 @@ mod tests {
         let pending = PendingCoordinates::default();
         let mut arrived = std::pin::pin!(pending.arrived());
         assert!(futures::poll!(&mut arrived).is_pending());
-        pending.note(update("a", 1.0));
+        pending.add_update(update("a", 1.0));
         assert!(futures::poll!(&mut arrived).is_ready());
     }
 }

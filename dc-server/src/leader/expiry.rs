@@ -66,8 +66,7 @@ impl Expiry {
     }
 
     /// Applies an event of a committed command.
-    // rename-later: apply_event
-    pub fn note(&mut self, now: Instant, event: Event) {
+    pub fn apply_event(&mut self, now: Instant, event: Event) {
         match event {
             Event::LockDelay { key, delay_ms } => {
                 self.delays.insert(key, now + Duration::from_millis(delay_ms));
@@ -152,7 +151,7 @@ mod tests {
         let t0 = Instant::now();
         let mut expiry = Expiry::default();
         expiry.lead(t0, [("a".to_owned(), 10_000), ("forever".to_owned(), 0)]);
-        expiry.note(t0 + S, created("b", 10_000));
+        expiry.apply_event(t0 + S, created("b", 10_000));
         assert_eq!(expiry.next_wakeup(), Some(t0 + 20 * S));
         assert!(expiry.due(t0 + 19 * S, 10).is_empty());
         assert_eq!(expiry.renew(t0 + 19 * S, "a"), Renewal::Lives);
@@ -160,7 +159,7 @@ mod tests {
         // Returned again, in case its end could not be written.
         assert!(expiry.due(t0 + 21 * S, 10).is_empty());
         assert_eq!(expiry.due(t0 + 22 * S, 10), ["b"]);
-        expiry.note(t0 + 22 * S, Event::SessionDestroyed { id: "b".into() });
+        expiry.apply_event(t0 + 22 * S, Event::SessionDestroyed { id: "b".into() });
         assert_eq!(expiry.due(t0 + 30 * S, 10), Vec::<String>::new());
         assert_eq!(expiry.due(t0 + 39 * S, 10), ["a"]);
         assert_eq!([expiry.renew(t0, "forever"), expiry.renew(t0, "b")], [Renewal::Untimed; 2]);
@@ -182,7 +181,7 @@ mod tests {
         // A new leader has applied all entries of the previous one, so a session that still exists has not ended.
         expiry.lead(t0 + 42 * S, [("a".to_owned(), 10_000)]);
         assert_eq!(expiry.renew(t0 + 43 * S, "a"), Renewal::Lives);
-        expiry.note(t0 + 44 * S, Event::SessionDestroyed { id: "a".into() });
+        expiry.apply_event(t0 + 44 * S, Event::SessionDestroyed { id: "a".into() });
         assert_eq!(expiry.renew(t0 + 44 * S, "a"), Renewal::Untimed);
     }
 
@@ -190,7 +189,7 @@ mod tests {
     fn only_the_leader_keeps_timers_and_a_new_one_starts_them_anew() {
         let t0 = Instant::now();
         let mut expiry = Expiry::default();
-        expiry.note(t0, created("a", 1000));
+        expiry.apply_event(t0, created("a", 1000));
         assert_eq!(expiry.next_wakeup(), None);
         expiry.lead(t0 + 5 * S, [("a".to_owned(), 1000)]);
         assert_eq!(expiry.next_wakeup(), Some(t0 + 7 * S));
@@ -212,14 +211,14 @@ mod tests {
     fn lock_delays_pass_and_are_swept() {
         let t0 = Instant::now();
         let mut expiry = Expiry::default();
-        expiry.note(t0, Event::LockDelay { key: "k".into(), delay_ms: 15_000 });
+        expiry.apply_event(t0, Event::LockDelay { key: "k".into(), delay_ms: 15_000 });
         assert!(
             expiry.is_delayed(t0 + 14 * S, "k") && !expiry.is_delayed(t0 + 15 * S, "k") && !expiry.is_delayed(t0, "l")
         );
         expiry.follow();
         assert!(expiry.is_delayed(t0, "k"));
         for i in 0..5 * SWEEP_THRESHOLD {
-            expiry.note(t0 + 20 * S + S * i as u32, Event::LockDelay { key: i.to_string(), delay_ms: 1 });
+            expiry.apply_event(t0 + 20 * S + S * i as u32, Event::LockDelay { key: i.to_string(), delay_ms: 1 });
         }
         assert!(expiry.delays.len() <= 2 * SWEEP_THRESHOLD + 1);
     }

@@ -62,12 +62,11 @@ pub struct Timers {
 
 impl Timers {
     /// Applies the events of committed commands.
-    // rename-later: apply_events
-    pub fn note(&self, events: Vec<Event>) {
+    pub fn apply_events(&self, events: Vec<Event>) {
         let now = Instant::now();
         let mut expiry = self.lock();
         for event in events {
-            expiry.note(now, event);
+            expiry.apply_event(now, event);
         }
         metrics::gauge!("consul_session_ttl_active").set(expiry.timed());
         drop(expiry);
@@ -279,24 +278,24 @@ impl Leader {
 
         let d = &self.duties;
         let own = futures::future::join5(
-            d.members.during(self.follow_members()),
-            d.servers.during(self.follow_servers()),
-            d.sessions.during(self.expire()),
-            d.tombstones.during(self.reap()),
-            d.configs.during(self.keep_configs()),
+            d.members.run(self.follow_members()),
+            d.servers.run(self.follow_servers()),
+            d.sessions.run(self.expire()),
+            d.tombstones.run(self.reap()),
+            d.configs.run(self.keep_configs()),
         );
 
         let health = self.pilot.watch(|| self.autopilot());
         let duties = futures::future::join4(
             self.keep_autopilot(),
             self.keep_authority(),
-            d.coordinates.during(self.write_coordinates()),
-            d.acls.during(self.keep_acls()),
+            d.coordinates.run(self.write_coordinates()),
+            d.acls.run(self.keep_acls()),
         );
-        let queries = d.queries.during(self.keep_queries());
+        let queries = d.queries.run(self.keep_queries());
         let all = futures::future::join5(
             own,
-            d.keys.during(self.replicator.run(&d.keys, |command| self.write(command))),
+            d.keys.run(self.replicator.run(&d.keys, |command| self.write(command))),
             queries,
             duties,
             health,
@@ -318,7 +317,9 @@ impl Leader {
         let retried = async {
             loop {
                 match self.consensus.propose(command).await {
-                    Err(status) if Reason::of(&status) == Reason::NoLeader => tokio::time::sleep(COALESCE_DELAY).await,
+                    Err(status) if Reason::from_status(&status) == Reason::NoLeader => {
+                        tokio::time::sleep(COALESCE_DELAY).await
+                    }
                     outcome => break outcome,
                 }
             }
@@ -387,11 +388,11 @@ impl Leader {
                 .await;
             if all {
                 before = list;
-                self.duties.members.ran(Instant::now());
+                self.duties.members.record_success(Instant::now());
             } else {
                 // Retry at once: [`WRITE_TIMEOUT`] has already passed.
                 members.mark_changed();
-                self.duties.members.failed(Instant::now(), "the catalog did not take all writes in time");
+                self.duties.members.record_failure(Instant::now(), "the catalog did not take all writes in time");
             }
         }
     }
@@ -424,10 +425,10 @@ impl Leader {
                 tracing::info!(?change, "changing the Raft configuration");
                 let changed = timeout(WRITE_TIMEOUT, peers::membership::change(&self.consensus, change)).await;
                 match changed.unwrap_or(Err(MembershipError::NoQuorum)) {
-                    Ok(()) => self.duties.servers.ran(Instant::now()),
+                    Ok(()) => self.duties.servers.record_success(Instant::now()),
                     Err(error) => {
                         let error = error.to_string();
-                        self.duties.servers.failed(Instant::now(), &error);
+                        self.duties.servers.record_failure(Instant::now(), &error);
                         tracing::warn!(error, "cannot change the Raft configuration; retrying");
                         break;
                     }
@@ -473,7 +474,7 @@ impl Leader {
             return;
         }
         loop {
-            match signing::signer::due(&self.store.state()) {
+            match signing::signer::replacement_ca(&self.store.state()) {
                 Ok(Some(set)) => {
                     tracing::info!("creating the CA for agent certificates");
                     self.propose(Command { call: None, command: Some(command::Command::Authority(set)) }).await;
@@ -502,7 +503,7 @@ impl Leader {
             for batch in batches {
                 self.propose(Command { call: None, command: Some(command::Command::Coordinates(batch)) }).await;
             }
-            self.duties.coordinates.ran(Instant::now());
+            self.duties.coordinates.record_success(Instant::now());
         }
     }
 
@@ -516,7 +517,7 @@ impl Leader {
                 let mut timers = self.timers.lock();
                 (timers.due(Instant::now(), MAX_CONCURRENT_WRITES), timers.timed())
             };
-            self.duties.sessions.queued(timed as u64);
+            self.duties.sessions.set_queue_len(timed as u64);
             futures::stream::iter(due)
                 .for_each_concurrent(MAX_CONCURRENT_WRITES, |id| {
                     tracing::info!(session = id, "session expired");
@@ -526,7 +527,7 @@ impl Leader {
                     })
                 })
                 .await;
-            self.duties.sessions.ran(Instant::now());
+            self.duties.sessions.record_success(Instant::now());
         }
     }
 
@@ -545,7 +546,7 @@ impl Leader {
     async fn keep_acls(&self) {
         let Some(acls) = &self.acls else { return };
         let copy = acls.copy(&self.gateways, &self.duties.acls, |command| self.propose(command));
-        futures::future::join(copy, acls.keep(|command| self.propose(command))).await;
+        futures::future::join(copy, acls.maintain(|command| self.propose(command))).await;
     }
 
     /// Replicates the primary datacenter's prepared queries or, if replication is off, deletes the copies.
@@ -591,8 +592,8 @@ impl Leader {
                 })
                 .await;
             }
-            self.duties.tombstones.ran(now);
-            self.duties.tombstones.queued(marks.len() as u64);
+            self.duties.tombstones.record_success(now);
+            self.duties.tombstones.set_queue_len(marks.len() as u64);
         }
     }
 }

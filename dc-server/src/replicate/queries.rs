@@ -32,7 +32,7 @@ fn name(query: &PreparedQuery) -> Option<Arc<str>> {
 /// Replaces a query's token by the key derived from it for this datacenter.
 pub(crate) fn derive(query: &mut PreparedQuery, own: &str) {
     if !query.token.is_empty() && DerivedToken::parse(&query.token).is_none() {
-        query.token = DerivedToken::new(&query.token, own).text();
+        query.token = DerivedToken::new(&query.token, own).to_text();
     }
 }
 
@@ -51,7 +51,7 @@ pub(crate) fn lend(query: &mut PreparedQuery, to: &str, known: &[String]) {
     let lent = others.filter(|datacenter| !datacenter.is_empty() && !datacenter.eq_ignore_ascii_case(to));
     query.lent = lent
         .map(|datacenter| {
-            let lent = DerivedToken::new(&query.token, &datacenter).lent(to).as_bytes().to_vec();
+            let lent = DerivedToken::new(&query.token, &datacenter).for_prepared_queries_of(to).as_bytes().to_vec();
             (datacenter, lent)
         })
         .collect();
@@ -157,13 +157,15 @@ mod tests {
         let mut copy = PreparedQuery { token: "secret".into(), service: Some(of(failover)), ..query(1, "a", "") };
         let known = ["dc2", "dc3", "dc4"].map(str::to_owned);
         lend(&mut copy, "dc2", &known);
-        let lent = |dc: &str| (dc.to_owned(), DerivedToken::new("secret", dc).lent("dc2").as_bytes().to_vec());
+        let lent = |dc: &str| {
+            (dc.to_owned(), DerivedToken::new("secret", dc).for_prepared_queries_of("dc2").as_bytes().to_vec())
+        };
         assert_eq!(copy.lent, [lent("dc3")].into());
         copy.service = Some(of(Failover { nearest_n: 1, ..Failover::default() }));
         lend(&mut copy, "dc2", &known);
         assert_eq!(copy.lent, [lent("dc3"), lent("dc4")].into());
         derive(&mut copy, "dc2");
-        assert_eq!(copy.token, DerivedToken::new("secret", "dc2").text());
+        assert_eq!(copy.token, DerivedToken::new("secret", "dc2").to_text());
         lend(&mut copy, "dc5", &known);
         assert!(copy.lent.is_empty(), "nobody lends what was lent");
     }

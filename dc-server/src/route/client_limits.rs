@@ -100,11 +100,11 @@ impl ClientLimits {
         match from {
             Sender::Own => Ok(CallSlot::Own),
             Sender::Address(from, _) => {
-                let reservation = self.calls.take((*from, class), 1, part, usize::MAX);
+                let reservation = self.calls.try_reserve((*from, class), 1, part, usize::MAX);
                 reservation.map(|_held| CallSlot::Address { _held }).ok_or_else(|| overloaded(what))
             }
             Sender::Datacenter(from, _) => {
-                let reservation = self.foreign_calls.take((from.clone(), class), 1, part, usize::MAX);
+                let reservation = self.foreign_calls.try_reserve((from.clone(), class), 1, part, usize::MAX);
                 let limit = if class.long { "waits" } else { "calls" };
                 reservation.map(|_held| CallSlot::Datacenter { _held }).ok_or_else(|| refused(from, limit))
             }
@@ -156,7 +156,10 @@ mod tests {
         let datacenter = |name: &str| Sender::Datacenter(name.to_owned(), None);
         for (one, other) in [(of(a), of(b)), (datacenter("dc3"), datacenter("dc2"))] {
             let reservation: Vec<_> = (0..2).map(|_| limits.enter(&one, class, 8).unwrap()).collect();
-            assert_eq!(limits.enter(&one, class, 8).map_err(|s| Reason::of(&s)).err(), Some(Reason::Overloaded));
+            assert_eq!(
+                limits.enter(&one, class, 8).map_err(|s| Reason::from_status(&s)).err(),
+                Some(Reason::Overloaded)
+            );
             assert!(limits.enter(&one, CallClass { long: true, ..class }, 8).is_ok());
             assert!(limits.enter(&other, class, 8).is_ok() && limits.enter(&Sender::Own, class, 1).is_ok());
             drop(reservation);
@@ -186,7 +189,7 @@ mod tests {
         let much = Bytes::from(vec![7; 900 << 10]);
         let first = limits.reserve_response(&two, much.clone()).unwrap();
         let refusal = limits.reserve_response(&two, much.clone()).unwrap_err();
-        assert_eq!(Reason::of(&refusal), Reason::Overloaded);
+        assert_eq!(Reason::from_status(&refusal), Reason::Overloaded);
         assert!(refusal.message().starts_with("dc2 has reached the limit \"answer_bytes\""), "{refusal}");
         assert!(
             limits.reserve_response(&three, much.clone()).is_ok()

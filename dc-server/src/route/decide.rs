@@ -26,7 +26,7 @@
 use std::time::Duration;
 
 use causeway_proto::meta::{Consistency, MAX_HOPS, Meta};
-use causeway_proto::method::{EXAMINE, Kind, Method, RENEW, SITES};
+use causeway_proto::method::{EXAMINE, Kind, LIST_DATACENTERS, Method, RENEW};
 use causeway_proto::peer::{Peer, Role};
 use causeway_proto::rejection::{NO_PATH, Reason};
 
@@ -53,7 +53,7 @@ impl Caller {
     pub fn of(peer: Option<&Peer>, datacenter: &str) -> Self {
         match peer {
             Some(peer) if peer.addr.is_none() && peer.verified => Self::Inside,
-            Some(peer) if peer.verified && peer.is(Role::Server, datacenter) => Self::Server,
+            Some(peer) if peer.verified && peer.has_role(Role::Server, datacenter) => Self::Server,
             Some(peer) if peer.verified && peer.identities.iter().any(|i| i.role == Role::Gateway) => Self::Gateway,
             _ => Self::Other,
         }
@@ -129,7 +129,7 @@ pub fn decide(method: &Method, meta: &Meta, caller: Caller, here: &ServerState<'
         if caller == Caller::Gateway || meta.from.is_some() {
             return Route::Refuse(Reason::NoPath, NO_PATH);
         }
-        if !method.crosses {
+        if !method.is_cross_datacenter {
             return Route::Refuse(Reason::Invalid, "this call does not cross datacenters");
         }
         return Route::Away(target.to_owned());
@@ -137,10 +137,10 @@ pub fn decide(method: &Method, meta: &Meta, caller: Caller, here: &ServerState<'
 
     match method.path {
         // Forwarding this to a gateway would be a loop: our gateways answer it themselves.
-        SITES if caller == Caller::Gateway && meta.from.is_none() => {
+        LIST_DATACENTERS if caller == Caller::Gateway && meta.from.is_none() => {
             return Route::Refuse(Reason::Invalid, "only gateways serve this call");
         }
-        RENEW | SITES => return Route::Gateway,
+        RENEW | LIST_DATACENTERS => return Route::Gateway,
         _ => {}
     }
 
@@ -167,7 +167,7 @@ pub fn is_long(method: &Method, meta: &Meta) -> bool {
 
 /// Whether a call is a blocking query.
 fn is_blocking_query(method: &Method, meta: &Meta) -> bool {
-    (method.kind == Kind::Read || method.path == SITES) && meta.min_index > 0
+    (method.kind == Kind::Read || method.path == LIST_DATACENTERS) && meta.min_index > 0
 }
 
 /// Timeout of `doctor`'s call, which waits for peers that do not respond.
@@ -191,7 +191,7 @@ pub fn deadline(method: &Method, meta: &Meta, requested: Option<Duration>, max_c
 
 /// Whether a call without a response may be retried: a write only with an idempotency key, since it may have been applied.
 pub fn may_repeat(method: &Method, meta: &Meta) -> bool {
-    method.kind != Kind::Write || meta.call.is_some()
+    method.kind != Kind::Write || meta.idempotency_key.is_some()
 }
 
 #[cfg(test)]
@@ -283,20 +283,24 @@ mod tests {
         assert!(matches!(route_of("/causeway.status.v1.Status/Stats", &away, Caller::Other, &HERE), Route::Refuse(..)));
         for row in TABLE {
             let route = decide(row, &away, Caller::Other, &HERE);
-            assert_eq!(matches!(route, Route::Away(_)), row.crosses, "{}", row.path);
+            assert_eq!(matches!(route, Route::Away(_)), row.is_cross_datacenter, "{}", row.path);
         }
     }
 
     #[test]
     fn the_directory_is_a_gateways() {
         let meta = Meta::default();
-        assert_eq!(route_of(SITES, &meta, Caller::Other, &HERE), Route::Gateway);
+        assert_eq!(route_of(LIST_DATACENTERS, &meta, Caller::Other, &HERE), Route::Gateway);
         assert!(
-            matches!(route_of(SITES, &meta, Caller::Gateway, &HERE), Route::Refuse(..)),
+            matches!(route_of(LIST_DATACENTERS, &meta, Caller::Gateway, &HERE), Route::Refuse(..)),
             "or it would go in circles"
         );
         let theirs = Meta { datacenter: Some("dc1".into()), from: Some("dc2".into()), ..Meta::default() };
-        assert_eq!(route_of(SITES, &theirs, Caller::Gateway, &HERE), Route::Gateway, "another datacenter asks");
+        assert_eq!(
+            route_of(LIST_DATACENTERS, &theirs, Caller::Gateway, &HERE),
+            Route::Gateway,
+            "another datacenter asks"
+        );
         // Only some gateways have the key, and another one may have taken the call.
         for caller in [Caller::Other, Caller::Gateway] {
             assert_eq!(route_of(RENEW, &meta, caller, &HERE), Route::Gateway);
@@ -351,7 +355,10 @@ mod tests {
         let blocking = Meta { min_index: 5, wait: Some(s(16)), ..Meta::default() };
         assert_eq!(deadline(get, &blocking, None, DEFAULT_CALL_TIMEOUT), s(27));
         // The list of datacenters supports blocking queries, too.
-        assert_eq!(deadline(find(SITES).unwrap(), &blocking, None, DEFAULT_CALL_TIMEOUT), s(27));
-        assert!(is_long(find(SITES).unwrap(), &blocking) && !is_long(find(SITES).unwrap(), &Meta::default()));
+        assert_eq!(deadline(find(LIST_DATACENTERS).unwrap(), &blocking, None, DEFAULT_CALL_TIMEOUT), s(27));
+        assert!(
+            is_long(find(LIST_DATACENTERS).unwrap(), &blocking)
+                && !is_long(find(LIST_DATACENTERS).unwrap(), &Meta::default())
+        );
     }
 }

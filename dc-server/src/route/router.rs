@@ -28,7 +28,7 @@ use std::time::Duration;
 
 use causeway_proto::access::{DerivedToken, NOT_FOUND};
 use causeway_proto::channel::{Channel, Request, Response, TransportError};
-use causeway_proto::meta::{IdempotencyKey, Meta, grpc_timeout, neighbour};
+use causeway_proto::meta::{IdempotencyKey, Meta, direct_caller, grpc_timeout};
 use causeway_proto::method::{Kind, Method, find};
 use causeway_proto::peer::Peer;
 use causeway_proto::rejection::{NO_LEADER, Reason};
@@ -248,8 +248,8 @@ impl Router {
         let Some(method) = find(request.uri().path()) else { return self.call_services(request).await };
         let mut meta = Meta::read(request.headers());
         // The first party that sends a write gives it an idempotency key.
-        if method.kind == Kind::Write && meta.call.is_none() {
-            meta.call = Some(IdempotencyKey::new(rand::random()));
+        if method.kind == Kind::Write && meta.idempotency_key.is_none() {
+            meta.idempotency_key = Some(IdempotencyKey::new(rand::random()));
         }
 
         let caller = Caller::of(request.extensions().get::<Peer>(), &self.datacenter);
@@ -277,7 +277,7 @@ impl Router {
         {
             self.exports.count(from)?;
             self.precheck_exports(method, from)?;
-            sender = Sender::Datacenter(neighbour(from).to_ascii_lowercase(), None);
+            sender = Sender::Datacenter(direct_caller(from).to_ascii_lowercase(), None);
         }
 
         let slots = self.acquire_slots(method, &meta, &sender)?;
@@ -308,7 +308,7 @@ impl Router {
     async fn route(self: &Arc<Self>, call: &Call, mut doubt: Option<Status>) -> Result<Response, Status> {
         let done = self.retry(call, &mut doubt).await;
         // The error that ended the retries says nothing of the first attempt.
-        done.map_err(|status| match (doubt, Reason::of(&status)) {
+        done.map_err(|status| match (doubt, Reason::from_status(&status)) {
             (Some(doubt), Reason::NoLeader | Reason::Deadline | Reason::Draining | Reason::Overloaded) => doubt,
             _ => status,
         })

@@ -13,11 +13,11 @@ use causeway_proto::acl::{
 use causeway_proto::command::command::Command;
 use causeway_proto::meta::Meta;
 use causeway_proto::rejection::{Reason, acl_disabled};
-use causeway_util::uuid::random as uuid_v4;
+use causeway_util::uuid::v4_from_bits;
 use tonic::{Request, Response, Status};
 
 use super::{Log, Service, call_id, time_left};
-use crate::access::acl::copies::given;
+use crate::access::acl::copies::copy_for_datacenter;
 use crate::access::acl::primary::{MoveError, ready};
 use crate::access::acl::resolver::{delete_reset_file, now_ms, now_ns, read_reset_index};
 use crate::access::acl::write::{ItemSeed, WriteError};
@@ -136,7 +136,7 @@ impl<L: Log> Service<L> {
         let of = acl_reference(item);
         let (item, _) = self.store.state().acl(of.kind(), &of.id, "");
         if item.is_none() {
-            return Err(Reason::Doubtful.status("the entry was written and deleted again"));
+            return Err(Reason::OutcomeUnknown.status("the entry was written and deleted again"));
         }
         Ok(Response::new(ItemReply { item }))
     }
@@ -216,9 +216,9 @@ impl<L: Log> Acl for Service<L> {
 
         let reset_file = acls.settings().reset_file.as_deref();
         let reset_index = read_reset_index(reset_file).await;
-        let accessor = uuid_v4(call.map_or_else(|| (self.random)(), |call| bootstrap_accessor(call.id)));
+        let accessor = v4_from_bits(call.map_or_else(|| (self.random)(), |call| bootstrap_accessor(call.id)));
         let secret = match std::mem::take(&mut request.get_mut().secret) {
-            none if none.is_empty() => uuid_v4((self.random)()),
+            none if none.is_empty() => v4_from_bits((self.random)()),
             provided => {
                 // The store checks whether it is in use: so an installer that runs again learns first that the bootstrap was done.
                 write::may_be_secret(&self.store.state(), &provided, true).map_err(|e| refused(&e))?;
@@ -229,7 +229,7 @@ impl<L: Log> Acl for Service<L> {
         let token = write::management(accessor, secret, "Bootstrap Token (Global Management)", now_ns());
         let change =
             Change { bootstrap: Some(Bootstrap { reset_index }), set: vec![token.clone()], ..Change::default() };
-        self.write(call, Command::Acl(change)).await.map_err(|status| match Reason::of(&status) {
+        self.write(call, Command::Acl(change)).await.map_err(|status| match Reason::from_status(&status) {
             Reason::Refused => {
                 tracing::warn!(
                     reason = status.message(),
@@ -262,8 +262,8 @@ impl<L: Log> Acl for Service<L> {
         }
 
         let state = self.store.state();
-        let id = uuid_v4(call.map_or_else(|| (self.random)(), |call| call.id));
-        let drawn = ItemSeed { id, secret: uuid_v4((self.random)()), now_ns: now_ns() };
+        let id = v4_from_bits(call.map_or_else(|| (self.random)(), |call| call.id));
+        let drawn = ItemSeed { id, secret: v4_from_bits((self.random)()), now_ns: now_ns() };
         let again = self.is_retry(call);
         let item = write::prepare(&state, item, request.create, drawn, again).map_err(|e| refused(&e))?;
         drop(state);
@@ -364,7 +364,7 @@ impl<L: Log> Acl for Service<L> {
                 let index = state.acl_index(Kind::Unspecified);
                 if *unless_same && index == known {
                     let primary_record = state.acl_primary().map(|primary_record| PrimaryRecord::clone(primary_record));
-                    return (ItemsReply { seat: primary_record, same: true, ..ItemsReply::default() }, index);
+                    return (ItemsReply { primary_record, same: true, ..ItemsReply::default() }, index);
                 }
                 let mut items = [Kind::Policy, Kind::Role, Kind::Token].map(|kind| state.acls(kind).0).concat();
                 items.retain(|item| !matches!(&item.item, Some(Of::Token(token)) if token.local));
@@ -376,11 +376,11 @@ impl<L: Log> Acl for Service<L> {
                     });
                     for item in &mut items {
                         if let Some(Of::Token(token)) = &mut item.item {
-                            *token = given(std::mem::take(token), &remote_caller.datacenter, next);
+                            *token = copy_for_datacenter(std::mem::take(token), &remote_caller.datacenter, next);
                         }
                     }
                 }
-                return (ItemsReply { items, seat: primary_record, ..ItemsReply::default() }, index);
+                return (ItemsReply { items, primary_record, ..ItemsReply::default() }, index);
             }
             let (mut items, index) = state.acls(kind);
             if remote_caller.is_some() {
@@ -453,8 +453,8 @@ impl<L: Log> Acl for Service<L> {
         let token =
             login::token(&state, &method, &config, &claims, &meta, &self.datacenter).map_err(|e| no_login(&e))?;
         let accessor = call.map(|call| login_accessor(call.id, &method.name, &bearer_token));
-        let id = uuid_v4(accessor.unwrap_or_else(|| (self.random)()));
-        let drawn = ItemSeed { id, secret: uuid_v4((self.random)()), now_ns: now };
+        let id = v4_from_bits(accessor.unwrap_or_else(|| (self.random)()));
+        let drawn = ItemSeed { id, secret: v4_from_bits((self.random)()), now_ns: now };
         let token = write::prepare_login(&state, token, drawn).map_err(|e| refused(&e))?;
         drop(state);
         let item = Item { item: Some(Of::Token(token)) };
@@ -519,35 +519,36 @@ impl<L: Log> Acl for Service<L> {
         // For the loss of the primary: sets it in this datacenter only, so the others need the same command.
         if force {
             let taken = to.eq_ignore_ascii_case(own);
-            let change = Change { seat: Some(next.clone()), taken, ..Change::default() };
+            let change = Change { primary_record: Some(next.clone()), taken, ..Change::default() };
             self.write(call, Command::Acl(change)).await?;
             tracing::warn!(primary = to, term = next.term, "primary datacenter moved by force");
-            return Ok(Response::new(MoveReply { seat: Some(next), done: true }));
+            return Ok(Response::new(MoveReply { primary_record: Some(next), done: true }));
         }
 
         let now = primary.clone().unwrap_or_else(|| own.clone());
         let primary_record = PrimaryRecord { term, datacenter: now.clone() };
         if now.eq_ignore_ascii_case(&to) {
             let done = primary.is_none() || acls.wait_for_takeover(&primary_record, &meta).await;
-            return Ok(Response::new(MoveReply { seat: Some(primary_record), done }));
+            return Ok(Response::new(MoveReply { primary_record: Some(primary_record), done }));
         }
         if let Some(meta) = self.meta_for_primary(false, request.get_ref().handed_on, &meta)? {
             let request = MoveRequest { handed_on: true, to, force };
             return acls.forward_move(&meta, request).await.map(Response::new);
         }
-        if acls.settings().tokens.of(TokenKind::Replication).is_none() {
+        if acls.settings().tokens.get(TokenKind::Replication).is_none() {
             let error = MoveError::NoToken { to, own: own.clone() };
             return Err(Reason::Refused.status(error.to_string()));
         }
 
         let says = acls.replication_of(&to, &meta).await.map_err(|status| {
-            Reason::of(&status).status(format!("{to} cannot be asked how its copy stands: {}", status.message()))
+            Reason::from_status(&status)
+                .status(format!("{to} cannot be asked how its copy stands: {}", status.message()))
         })?;
         ready(&to, own, &says).map_err(|error| Reason::Refused.status(error.to_string()))?;
-        self.write(call, Command::Acl(Change { seat: Some(next.clone()), ..Change::default() })).await?;
+        self.write(call, Command::Acl(Change { primary_record: Some(next.clone()), ..Change::default() })).await?;
         tracing::info!(primary = to, term = next.term, "moving the primary datacenter");
         let done = acls.wait_for_takeover(&next, &meta).await;
-        Ok(Response::new(MoveReply { seat: Some(next), done }))
+        Ok(Response::new(MoveReply { primary_record: Some(next), done }))
     }
 
     async fn replication(&self, _: Request<ReplicationRequest>) -> Result<Response<ReplicationReply>, Status> {
@@ -562,7 +563,7 @@ mod tests {
     #[test]
     fn a_bootstrap_of_a_tokens_name_does_not_give_that_token() {
         let accessor = 0x1234_5678_9abc_4def_8123_4567_89ab_cdef;
-        assert_ne!(uuid_v4(bootstrap_accessor(accessor)), uuid_v4(accessor));
+        assert_ne!(v4_from_bits(bootstrap_accessor(accessor)), v4_from_bits(accessor));
         assert_eq!(bootstrap_accessor(accessor), bootstrap_accessor(accessor), "the same call again gives the same");
     }
 }

@@ -63,8 +63,8 @@ impl<L: Log> Config for Service<L> {
             let own = ApplyRequest { verb: Verb::Delete.into(), cas_index: 0, ..request.clone() };
             request.handed_on = true;
             let reply =
-                self.log.apply_config(&meta, request, left).await.map_err(|status| match Reason::of(&status) {
-                    reason @ (Reason::Unreachable | Reason::Doubtful | Reason::NoPath | Reason::Deadline) => reason.status(format!(
+                self.log.apply_config(&meta, request, left).await.map_err(|status| match Reason::from_status(&status) {
+                    reason @ (Reason::Unreachable | Reason::OutcomeUnknown | Reason::NoPath | Reason::Deadline) => reason.status(format!(
                         "config entries are written in the primary datacenter {primary:?}, which cannot be reached: {}",
                         status.message()
                     )),

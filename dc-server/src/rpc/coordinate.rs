@@ -52,6 +52,6 @@ impl<L: Log> Coordinates for Service<L> {
     }
 
     async fn datacenters(&self, _: Request<DatacentersRequest>) -> Result<Response<DatacentersReply>, Status> {
-        Ok(Response::new(DatacentersReply { sites: self.log.datacenter_coordinates().await }))
+        Ok(Response::new(DatacentersReply { datacenters: self.log.datacenter_coordinates().await }))
     }
 }

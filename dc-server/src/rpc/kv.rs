@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use causeway_proto::channel::MAX_MESSAGE;
+use causeway_proto::channel::MAX_MESSAGE_BYTES;
 use causeway_proto::command::command::Command;
 use causeway_proto::kv::kv_server::Kv;
 use causeway_proto::kv::{
@@ -99,7 +99,7 @@ impl<L: Log> Kv for Service<L> {
                 |state| {
                     let (entries, index) =
                         if is_reserved_key(prefix) { state.federation_list(prefix) } else { state.kv_list(prefix) };
-                    (copy_entries(prefix, &entries, MAX_MESSAGE), index)
+                    (copy_entries(prefix, &entries, MAX_MESSAGE_BYTES), index)
                 },
             )
             .await?;
@@ -133,7 +133,7 @@ mod tests {
         let reply = copy_entries("a/", &entries, 4 << 20).unwrap();
         assert!(reply.entries.len() == 3 && reply.encoded_len() <= 4 << 20);
         let refused = copy_entries("a/", &entries, reply.encoded_len() - 1).unwrap_err();
-        assert_eq!(Reason::of(&refused), Reason::TooLarge);
+        assert_eq!(Reason::from_status(&refused), Reason::TooLarge);
         assert!(refused.message().contains("longer prefixes"), "{refused}");
     }
 }

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use causeway_proto::access::DerivedToken;
 use causeway_proto::command::command::Command;
-use causeway_proto::imports::takes;
+use causeway_proto::imports::is_imported;
 use causeway_proto::meta::Meta;
 use causeway_proto::query::queries_server::Queries;
 use causeway_proto::query::{
@@ -20,7 +20,7 @@ use causeway_proto::query::{
     ListRequest, PreparedQuery, QueriesReply, Verb,
 };
 use causeway_proto::rejection::Reason;
-use causeway_util::uuid::random as uuid_v4;
+use causeway_util::uuid::v4_from_bits;
 use failover::{candidates, time_for};
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
@@ -103,7 +103,7 @@ impl<L: Log> Service<L> {
         let mut order = candidates(&failover, known.as_deref(), &self.datacenter);
         let service = query.service.as_ref().map_or("", |of| of.service.as_str());
         let imports = self.exports.imports().borrow().clone();
-        order.retain(|dc| takes(imports.as_ref(), dc, service));
+        order.retain(|dc| is_imported(imports.as_ref(), dc, service));
 
         // Without the gateways' list the nearest datacenters are unknown.
         let mut failed = known.is_none();
@@ -113,7 +113,7 @@ impl<L: Log> Service<L> {
         let own = Some(&query.token).filter(|token| !token.is_empty() && DerivedToken::parse(token).is_none());
         let lent = |dc: &str| {
             let lent = query.lent.get(&dc.to_ascii_lowercase())?;
-            DerivedToken::from_bytes(lent).map(|lent| lent.text())
+            DerivedToken::from_bytes(lent).map(|lent| lent.to_text())
         };
         let sent = PreparedQuery { token: String::new(), lent: BTreeMap::new(), ..query.clone() };
 
@@ -142,7 +142,7 @@ impl<L: Log> Service<L> {
 
             let lent = lent(dc);
             let mut reply = execute_remotely(lent.clone().or_else(|| own.or(meta.token.as_ref()).cloned()), time).await;
-            if lent.is_some() && reply.as_ref().is_err_and(|status| Reason::of(status) == Reason::Denied) {
+            if lent.is_some() && reply.as_ref().is_err_and(|status| Reason::from_status(status) == Reason::Denied) {
                 // It has no copies of tokens, or runs an older release. Try the caller's own token.
                 reply = execute_remotely(meta.token.clone(), time_for(clock.left(), at + 1 == order.len())).await;
             }
@@ -192,9 +192,9 @@ impl<L: Log> Queries for Service<L> {
                 let id = match call {
                     // A chosen idempotency key must not replace an existing query with that ID.
                     Some(named) => {
-                        Some(uuid_v4(named.id)).filter(|id| state.query(id).0.is_none() || self.is_retry(call))
+                        Some(v4_from_bits(named.id)).filter(|id| state.query(id).0.is_none() || self.is_retry(call))
                     }
-                    None => (0..4).map(|_| uuid_v4((self.random)())).find(|id| state.query(id).0.is_none()),
+                    None => (0..4).map(|_| v4_from_bits((self.random)())).find(|id| state.query(id).0.is_none()),
                 };
                 query.id = id.ok_or_else(|| Reason::Internal.status("no free query ID found; try again"))?;
             }

@@ -10,7 +10,7 @@ use causeway_proto::session::{
     SessionsReply,
 };
 use causeway_util::duration;
-use causeway_util::uuid::random as uuid_v4;
+use causeway_util::uuid::v4_from_bits;
 use tonic::{Request, Response, Status};
 
 use super::{Log, Service, call_id};
@@ -63,8 +63,8 @@ impl<L: Log> Sessions for Service<L> {
         // A bounded number of attempts, in case the random number generator is defective.
         let id = match call {
             // A retry gets the same ID, and so the same response.
-            Some(call) => Some(uuid_v4(call.id)),
-            None => (0..4).map(|_| uuid_v4((self.random)())).find(|id| state.session(id).0.is_none()),
+            Some(call) => Some(v4_from_bits(call.id)),
+            None => (0..4).map(|_| v4_from_bits((self.random)())).find(|id| state.session(id).0.is_none()),
         };
         let id = id.ok_or_else(|| Reason::Internal.status("no free session ID found; try again"))?;
         id.clone_into(&mut session.id);

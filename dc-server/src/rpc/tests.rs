@@ -189,7 +189,7 @@ async fn follow(stream: &mut Streaming<ViewEvent>, seen: &mut BTreeMap<String, u
 }
 
 fn refusal(status: &Status) -> (Reason, &str) {
-    (Reason::of(status), status.message())
+    (Reason::from_status(status), status.message())
 }
 
 #[tokio::test]
@@ -200,7 +200,7 @@ async fn catalog_and_health() {
     let mut health = HealthClient::new(bench.channel.clone());
     let nodes = catalog.list_nodes(ListNodesRequest::default()).await.unwrap();
     assert_eq!(
-        ResponseMeta::of(&nodes),
+        ResponseMeta::from_response(&nodes),
         ResponseMeta { index: 1, known_leader: true, last_contact: Duration::from_millis(3), filtered: false }
     );
     assert_eq!(nodes.into_inner().nodes.len(), 1);
@@ -216,7 +216,7 @@ async fn catalog_and_health() {
     assert_eq!(node, causeway_proto::catalog::NodeServicesReply::default());
     for (name, found) in [("", 1), ("A", 1), ("none", 0)] {
         let all = catalog.inventory(InventoryRequest { node: name.into(), counts: false }).await.unwrap();
-        let index = ResponseMeta::of(&all).index;
+        let index = ResponseMeta::from_response(&all).index;
         let nodes = all.into_inner().nodes;
         assert_eq!((nodes.len(), index), (found, 1), "{name:?}");
         assert!(nodes.iter().all(|node| (node.services.len(), node.checks.len()) == (1, 1)), "{nodes:?}");
@@ -273,7 +273,7 @@ async fn keys_and_values() {
     bench.set("a/b", "1").await;
     bench.set("a/c", "2").await;
     let got = kv.get(GetRequest { key: "a/b".into() }).await.unwrap();
-    assert_eq!((ResponseMeta::of(&got).index, got.into_inner().entry.unwrap().value), (1, b"1".to_vec()));
+    assert_eq!((ResponseMeta::from_response(&got).index, got.into_inner().entry.unwrap().value), (1, b"1".to_vec()));
     assert_eq!(kv.get(GetRequest { key: "none".into() }).await.unwrap().into_inner().entry, None);
     assert_eq!(kv.list(ListRequest { prefix: "a/".into() }).await.unwrap().into_inner().entries.len(), 2);
 
@@ -292,14 +292,14 @@ async fn keys_and_values() {
     assert_eq!(refusal(&status), (Reason::TooLarge, text));
     kv.apply(apply(Verb::Set, "big", 512 << 10)).await.unwrap();
     let status = kv.apply(apply(Verb::Set, &"k".repeat(4097), 0)).await.unwrap_err();
-    assert_eq!(Reason::of(&status), Reason::TooLarge);
+    assert_eq!(Reason::from_status(&status), Reason::TooLarge);
 
     let status = kv.apply(apply(Verb::Set, "", 0)).await.unwrap_err();
     assert_eq!(refusal(&status), (Reason::Refused, "Must provide key"));
     bench.log.delayed.lock().insert("l".into());
     assert!(!kv.apply(apply(Verb::Lock, "l", 0)).await.unwrap().into_inner().done, "not during the lock delay");
     let status = kv.apply(apply(Verb::Lock, "free", 0)).await.unwrap_err();
-    assert_eq!(Reason::of(&status), Reason::Refused, "no such session");
+    assert_eq!(Reason::from_status(&status), Reason::Refused, "no such session");
     assert!(kv.apply(apply(Verb::DeleteTree, "", 0)).await.unwrap().into_inner().done);
 }
 
@@ -311,7 +311,7 @@ async fn a_blocking_read_waits_for_its_topic_and_no_longer_than_it_may() {
         let mut kv = KvClient::new(bench.channel.clone());
         let meta = Meta { min_index: index, wait: Some(Duration::from_millis(wait)), ..Meta::default() };
         let request = meta.request(GetRequest { key: "k".into() });
-        async move { ResponseMeta::of(&kv.get(request).await.unwrap()).index }
+        async move { ResponseMeta::from_response(&kv.get(request).await.unwrap()).index }
     };
     async fn within<T>(future: impl Future<Output = T>) -> Result<T, tokio::time::error::Elapsed> {
         tokio::time::timeout(crate::TEST_TIMEOUT, future).await
@@ -423,7 +423,7 @@ async fn transactions() {
     let reply = client.apply(TxnRequest { ops: vec![op("get", "none", 0)] }).await.unwrap().into_inner();
     assert_eq!(reply.errors[0].what, "key \"none\" doesn't exist");
     let read = client.read(TxnRequest { ops: vec![op("get", "k", 0)] }).await.unwrap();
-    assert!(ResponseMeta::of(&read).known_leader);
+    assert!(ResponseMeta::from_response(&read).known_leader);
     assert_eq!(read.into_inner().results.len(), 1);
     bench.log.delayed.lock().insert("l".into());
 
@@ -437,7 +437,7 @@ async fn transactions() {
     let status = client.apply(TxnRequest { ops: vec![op("set", "k", 0); 129] }).await.unwrap_err();
     assert_eq!(refusal(&status), (Reason::TooLarge, "Transaction contains too many operations (129 > 128)"));
     let status = client.apply(TxnRequest { ops: vec![op("set", "k", 600_000)] }).await.unwrap_err();
-    assert_eq!(Reason::of(&status), Reason::TooLarge);
+    assert_eq!(Reason::from_status(&status), Reason::TooLarge);
 }
 
 #[tokio::test]
@@ -597,10 +597,10 @@ async fn a_stopping_server_sends_its_views_elsewhere() {
     next(&mut stream).await.unwrap();
     bench.publishers.stop().await;
     let status = next(&mut stream).await.unwrap_err();
-    assert_eq!(Reason::of(&status), Reason::Draining);
+    assert_eq!(Reason::from_status(&status), Reason::Draining);
     let request = SubscribeRequest { kind: TopicKind::ServiceNames.into(), key: String::new() };
     let status = ViewsClient::new(bench.channel.clone()).subscribe(request).await.unwrap_err();
-    assert_eq!(Reason::of(&status), Reason::Draining);
+    assert_eq!(Reason::from_status(&status), Reason::Draining);
 }
 
 #[tokio::test]
@@ -611,13 +611,13 @@ async fn topics_are_bounded_and_kinds_checked() {
     let first = publishers.follow(subject("a"), 1).unwrap();
     let again = publishers.follow(subject("a"), 1).unwrap();
     let status = publishers.follow(subject("b"), 1).err().unwrap();
-    assert_eq!(Reason::of(&status), Reason::Overloaded);
+    assert_eq!(Reason::from_status(&status), Reason::Overloaded);
     drop((first, again));
     publishers.follow(subject("b"), 1).unwrap();
     let bench = bench();
     for request in [SubscribeRequest { kind: 99, key: "x".into() }, SubscribeRequest { kind: 1, key: String::new() }] {
         let status = ViewsClient::new(bench.channel.clone()).subscribe(request).await.unwrap_err();
-        assert_eq!(Reason::of(&status), Reason::Invalid);
+        assert_eq!(Reason::from_status(&status), Reason::Invalid);
     }
 }
 
@@ -656,7 +656,7 @@ async fn many_names_come_in_pieces() {
 async fn a_write_with_a_name_is_done_once() {
     let bench = bench();
     bench.register("a", "", &[]).await;
-    let meta = Meta { call: Some(IdempotencyKey::new(0x1234)), ..Meta::default() };
+    let meta = Meta { idempotency_key: Some(IdempotencyKey::new(0x1234)), ..Meta::default() };
     let mut sessions = SessionsClient::new(bench.channel.clone());
     let create = CreateRequest { session: Some(Session { node: "a".into(), ..Session::default() }) };
     let first = sessions.create(meta.request(create.clone())).await.unwrap().into_inner();
@@ -665,7 +665,7 @@ async fn a_write_with_a_name_is_done_once() {
     let all = sessions.list(session::ListRequest::default()).await.unwrap().into_inner();
     assert_eq!(all.sessions.len(), 1);
     // A retry reports success, though the lock was lost since.
-    let meta = Meta { call: Some(IdempotencyKey::new(0x1235)), ..Meta::default() };
+    let meta = Meta { idempotency_key: Some(IdempotencyKey::new(0x1235)), ..Meta::default() };
     let lock = ApplyRequest { verb: Verb::Lock.into(), key: "k".into(), session: first.id, ..ApplyRequest::default() };
     let mut kv = KvClient::new(bench.channel.clone());
     assert!(kv.apply(meta.request(lock.clone())).await.unwrap().into_inner().done);
@@ -679,7 +679,7 @@ async fn a_write_with_a_name_is_done_once() {
 async fn who_was_told_other_imports_does_not_wait_for_a_change() {
     let mut configs = ConfigClient::new(bench().channel);
     let first = configs.list(config::ListRequest::default()).await.unwrap();
-    let index = ResponseMeta::of(&first).index;
+    let index = ResponseMeta::from_response(&first).index;
     let meta = Meta { min_index: index, wait: Some(Duration::from_secs(600)), ..Meta::default() };
     let known = config::KnownImports { imports: Some(config::Imports::default()) };
     let request = config::ListRequest { known: Some(known), ..config::ListRequest::default() };
@@ -698,7 +698,7 @@ async fn a_config_entry_is_deleted_by_its_index_alone() {
     };
     let mut apply = async |verb: Verb, name: &str, cas_index, id| {
         let request = ConfigRequest { verb: verb.into(), entry: Some(entry(name)), cas_index, handed_on: false };
-        let meta = Meta { call: Some(IdempotencyKey::new(id)), ..Meta::default() };
+        let meta = Meta { idempotency_key: Some(IdempotencyKey::new(id)), ..Meta::default() };
         configs.apply(meta.request(request)).await.unwrap().into_inner().done
     };
     assert!(apply(Verb::Set, "web", 0, 1).await);
@@ -718,7 +718,7 @@ async fn a_summary_changes_with_what_it_counts() {
         let meta = Meta { min_index: index, wait: Some(Duration::from_secs(5)), ..Meta::default() };
         async move {
             let reply = client.summary(meta.request(SummaryRequest {})).await.unwrap();
-            assert_eq!(ResponseMeta::of(&reply).index, reply.get_ref().index);
+            assert_eq!(ResponseMeta::from_response(&reply).index, reply.get_ref().index);
             reply.into_inner()
         }
     };

@@ -7,7 +7,7 @@ use causeway_proto::channel::Channel;
 use causeway_proto::health::{ServiceHealthReply, ServiceHealthRequest};
 use causeway_proto::in_process::{Attempt, InProcess};
 use causeway_proto::kv::kv_client::KvClient;
-use causeway_proto::meta::{ResponseMeta, Meta};
+use causeway_proto::meta::{Meta, ResponseMeta};
 use causeway_proto::method::{self, Method};
 use causeway_proto::{catalog, kv};
 use tonic::Status;
@@ -60,7 +60,7 @@ impl InProcessCalls {
         Some(match written {
             WriteOutcome::Done(written) => written,
             WriteOutcome::Lost(call, doubt) => {
-                let meta = Meta { call: Some(call), ..meta.clone() };
+                let meta = Meta { idempotency_key: Some(call), ..meta.clone() };
                 let channel = self.router.clone().retry_channel(Some(doubt));
                 again(channel, meta.request(request.clone())).await.map(tonic::Response::into_inner)
             }

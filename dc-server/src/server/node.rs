@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use causeway_proto::command;
 use causeway_proto::config::{ApplyReply, ApplyRequest};
-use causeway_proto::coordinate::{NodeCoordinate, Site};
+use causeway_proto::coordinate::{Datacenter, NodeCoordinate};
 use causeway_proto::federation::directory_client::DirectoryClient;
-use causeway_proto::federation::{SiteStatus, SitesRequest};
+use causeway_proto::federation::{DirectoryRequest, GatewayStatus};
 use causeway_proto::meta::Meta;
 use causeway_proto::operator::{HealthReply, RemovePeerRequest};
 use causeway_proto::query::queries_client::QueriesClient;
@@ -46,12 +46,13 @@ pub(super) struct Node {
 
 impl Node {
     /// The datacenters known to a gateway; `None`: there are gateways, but none responds.
-    async fn directory(&self) -> Option<Vec<SiteStatus>> {
+    async fn directory(&self) -> Option<Vec<GatewayStatus>> {
         for channel in self.gateways.channels() {
             let mut client = DirectoryClient::new(channel);
-            let response = tokio::time::timeout(Duration::from_secs(2), client.sites(SitesRequest::default())).await;
+            let response =
+                tokio::time::timeout(Duration::from_secs(2), client.sites(DirectoryRequest::default())).await;
             let Ok(Ok(reply)) = response else { continue };
-            return Some(reply.into_inner().sites);
+            return Some(reply.into_inner().gateways);
         }
         // Without gateways there are no other datacenters.
         (!self.gateways.exist()).then(Vec::new)
@@ -113,7 +114,7 @@ impl rpc::Log for Node {
         Some(by_distance(self.directory().await?, &self.datacenter))
     }
 
-    async fn datacenter_coordinates(&self) -> Vec<Site> {
+    async fn datacenter_coordinates(&self) -> Vec<Datacenter> {
         let known = self.directory().await.unwrap_or_default();
         let members = self.gateways.members.borrow().clone();
         let own = members.iter().filter(|m| m.is_server() && m.is_alive()).map(|m| m.name.clone()).collect();
@@ -121,7 +122,7 @@ impl rpc::Log for Node {
     }
 
     fn note_coordinate(&self, update: NodeCoordinate) {
-        self.coordinates.note(update);
+        self.coordinates.add_update(update);
     }
 
     async fn execute_remote(

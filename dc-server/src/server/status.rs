@@ -145,7 +145,7 @@ impl Service for StatusService {
         let by = Meta { from: from.clone(), token, ..Meta::default() };
         let ExportsRequest { readers_of, alone } = request.into_inner();
         let policy = self.exports.watch().borrow().clone();
-        let mut reply = policy.shown(&self.datacenter, from.as_deref());
+        let mut reply = policy.to_reply(&self.datacenter, from.as_deref());
         if !readers_of.is_empty() {
             reply.readers =
                 if alone { self.exports.readers(&readers_of) } else { self.readers(&readers_of, &by).await };

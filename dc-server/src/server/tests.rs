@@ -17,7 +17,7 @@ use causeway_proto::health::ServiceHealthRequest;
 use causeway_proto::kv::kv_client::KvClient;
 use causeway_proto::kv::{ApplyRequest, GetRequest, Verb};
 use causeway_proto::member::{Member, MemberStatus, Members, tag};
-use causeway_proto::meta::{ResponseMeta, Consistency, Meta};
+use causeway_proto::meta::{Consistency, Meta, ResponseMeta};
 use causeway_proto::operator::operator_client::OperatorClient;
 use causeway_proto::operator::{RaiseFeatureLevelRequest, RemovePeerRequest};
 use causeway_proto::peer::Role;
@@ -289,7 +289,7 @@ async fn a_leader_writes_what_it_could_not_while_it_was_not_heard() {
 
     // This comes after the leader's own write, and is refused like that.
     let refused = datacenter.put(leader, "alone", "1").await.unwrap_err();
-    assert_eq!(Reason::of(&refused), Reason::NoLeader, "{refused:?}");
+    assert_eq!(Reason::from_status(&refused), Reason::NoLeader, "{refused:?}");
     // With its old address: gossip has no change that would trigger the leader.
     datacenter.start_at(addr, other, 2).await;
     until("the newcomer in the catalog", || in_catalog(&datacenter, "newcomer")).await;
@@ -404,7 +404,7 @@ async fn feature_level_waits_for_every_server_and_keeps_earlier_releases_out() {
     };
     let refused = register(&datacenter).await.unwrap_err();
     assert_eq!(
-        (Reason::of(&refused), refused.message()),
+        (Reason::from_status(&refused), refused.message()),
         (Reason::Refused, "this needs feature level 3 of all servers, and s1 knows 1: upgrade it")
     );
     assert!(datacenter.running[&0].server.store().state().node("ext").is_none());
@@ -536,17 +536,17 @@ async fn without_a_quorum_only_stale_reads_are_answered() {
         match datacenter.get(leader, "a", Consistency::Default).await {
             Ok(_) => assert!(delay < LEASE_EXPIRY, "asked {delay:?} after its quorum was gone, a leader answers"),
             Err(status) => {
-                assert_eq!(Reason::of(&status), Reason::NoLeader, "{status:?}");
+                assert_eq!(Reason::from_status(&status), Reason::NoLeader, "{status:?}");
                 break;
             }
         }
     }
 
     let refused = datacenter.get(leader, "a", Consistency::Consistent).await.unwrap_err();
-    assert_eq!((Reason::of(&refused), refused.message()), (Reason::NoLeader, "No cluster leader"));
+    assert_eq!((Reason::from_status(&refused), refused.message()), (Reason::NoLeader, "No cluster leader"));
     // Another server may lead by now, and end the session.
     let refused = sessions.renew(RenewRequest { id }).await.unwrap_err();
-    assert_eq!(Reason::of(&refused), Reason::NoLeader, "{refused:?}");
+    assert_eq!(Reason::from_status(&refused), Reason::NoLeader, "{refused:?}");
 }
 
 /// The other servers may have elected another leader, and continue.
@@ -678,7 +678,7 @@ async fn another_datacenter_without_a_gateway_is_no_path() {
     datacenter.wait_leader().await;
     let meta = Meta { datacenter: Some("dc9".into()), ..Meta::default() };
     let refused = datacenter.client(0).get(meta.request(GetRequest { key: "a".into() })).await.unwrap_err();
-    assert_eq!((Reason::of(&refused), refused.message()), (Reason::NoPath, "No path to datacenter"));
+    assert_eq!((Reason::from_status(&refused), refused.message()), (Reason::NoPath, "No path to datacenter"));
 }
 
 /// It is paused, or its machine is busy: connecting to it times out.
@@ -718,7 +718,7 @@ async fn the_only_gateway_may_be_silent_for_a_while() {
     for (reason, calls) in [(Reason::NotFound, 2), (Reason::Unreachable, 3)] {
         let request = meta.request(ApplyRequest { verb: Verb::Set.into(), key: "a".into(), ..ApplyRequest::default() });
         let refused = KvClient::new(server.channel()).apply(request).await.unwrap_err();
-        assert_eq!((Reason::of(&refused), received.load(Ordering::SeqCst)), (reason, calls), "{refused:?}");
+        assert_eq!((Reason::from_status(&refused), received.load(Ordering::SeqCst)), (reason, calls), "{refused:?}");
     }
     server.kill().await;
 }
@@ -783,7 +783,7 @@ async fn a_server_that_lost_its_log_has_another_name() {
     let vote = Some(causeway_proto::raft::Vote { leader: leader_id, committed: false });
     let request = causeway_proto::raft::VoteRequest { vote, to: before, ..Default::default() };
     let refused = raft.vote(request).await.unwrap_err();
-    assert!(Reason::of(&refused) == Reason::Denied && refused.message().contains("was meant"), "{refused:?}");
+    assert!(Reason::from_status(&refused) == Reason::Denied && refused.message().contains("was meant"), "{refused:?}");
     until("it to vote under its new name", || {
         let leader = &datacenter.running[&datacenter.leader()?];
         leader.server.consensus().membership().voter_ids().any(|id| id == after).then_some(())

@@ -310,7 +310,7 @@ impl Writer<'_> {
             self.may_bootstrap(bootstrap)?;
         }
         let term = self.state.acls.primary.as_ref().map_or(0, |primary_record| primary_record.term);
-        if change.seat.as_ref().is_some_and(|primary_record| primary_record.term <= term) {
+        if change.primary_record.as_ref().is_some_and(|primary_record| primary_record.term <= term) {
             return refused("the primary datacenter was moved concurrently; check /v1/acl/replication");
         }
         // The new primary has copied the state before its move: a later change would be in no copy.
@@ -353,7 +353,7 @@ impl Writer<'_> {
             self.state.indexes.acl_bootstrap = self.index;
         }
 
-        if let Some(primary_record) = &change.seat {
+        if let Some(primary_record) = &change.primary_record {
             if change.taken {
                 self.adopt_copies();
             }
@@ -600,7 +600,7 @@ mod tests {
         let store = Store::new();
         set(&store, 5, &[a_policy("p1", "one")]);
         let primary_record = |term, taken| Change {
-            seat: Some(PrimaryRecord { term, datacenter: "dc2".into() }),
+            primary_record: Some(PrimaryRecord { term, datacenter: "dc2".into() }),
             taken,
             ..Change::default()
         };
@@ -627,7 +627,7 @@ mod tests {
         set(&store, 5, &[token(Token { origin: "dc1".into(), expiration_time_ms: 9, ..it })]);
         assert!(store.state().acl_expired(10).is_empty(), "its owner sees to it");
         let primary_record = Some(PrimaryRecord { term: 1, datacenter: "dc2".into() });
-        assert_eq!(apply(&store, 6, Change { seat: primary_record, taken: true, ..Change::default() }), "");
+        assert_eq!(apply(&store, 6, Change { primary_record, taken: true, ..Change::default() }), "");
         assert_eq!(store.state().acl_by_secret("s1").unwrap().origin, "");
         assert_eq!(store.state().acl_expired(10).len(), 1);
         let first = Change { bootstrap: Some(Bootstrap::default()), term: 1, ..Change::default() };

@@ -16,18 +16,18 @@ pub enum DefaultPolicy {
 /// Rules of a service identity: write its own service, and discover others.
 pub fn service_identity(name: &str) -> Ruleset {
     let mut rules = Ruleset::default();
-    rules.put(Kind::Service, false, name, Access::Write);
-    rules.put(Kind::Service, false, &format!("{name}-sidecar-proxy"), Access::Write);
-    rules.put(Kind::Service, true, "", Access::Read);
-    rules.put(Kind::Node, true, "", Access::Read);
+    rules.add_rule(Kind::Service, false, name, Access::Write);
+    rules.add_rule(Kind::Service, false, &format!("{name}-sidecar-proxy"), Access::Write);
+    rules.add_rule(Kind::Service, true, "", Access::Read);
+    rules.add_rule(Kind::Node, true, "", Access::Read);
     rules
 }
 
 /// Rules of a node identity: register the node, and discover services.
 pub fn node_identity(name: &str) -> Ruleset {
     let mut rules = Ruleset::default();
-    rules.put(Kind::Node, false, name, Access::Write);
-    rules.put(Kind::Service, true, "", Access::Read);
+    rules.add_rule(Kind::Node, false, name, Access::Write);
+    rules.add_rule(Kind::Service, true, "", Access::Read);
     rules
 }
 
@@ -95,8 +95,7 @@ impl Authorizer {
 
     /// Adds the accessor ID of the token, for error messages.
     #[must_use]
-    // rename-later: with_accessor
-    pub fn of_token(self, accessor: &str) -> Self {
+    pub fn with_accessor(self, accessor: &str) -> Self {
         Self { accessor: accessor.to_owned(), ..self }
     }
 
@@ -105,8 +104,7 @@ impl Authorizer {
     }
 
     /// Whether everything is allowed, so that callers can skip further checks.
-    // rename-later: allows_everything
-    pub fn is_everything(&self) -> bool {
+    pub fn allows_everything(&self) -> bool {
         self.everything
     }
 
@@ -120,8 +118,7 @@ impl Authorizer {
     }
 
     /// Whether every name of this kind may be read.
-    // rename-later: can_read_all
-    pub fn reads_all(&self, kind: Kind) -> bool {
+    pub fn can_read_all(&self, kind: Kind) -> bool {
         let Some(names) = self.names.get(&kind) else { return self.allows_by_default() };
         let covers_all = self.allows_by_default() || names.prefix.contains_key("");
         covers_all && names.exact.values().chain(names.prefix.values()).all(|access| access.grants(Access::Read))
@@ -163,8 +160,7 @@ impl Authorizer {
     }
 
     /// Whether all keys with this prefix may be written: the rule that applies to the prefix grants it, and no rule below refuses it.
-    // rename-later: can_write_tree
-    pub fn key_tree(&self, prefix: &str) -> bool {
+    pub fn can_write_tree(&self, prefix: &str) -> bool {
         let Some(names) = self.names.get(&Kind::Key) else { return self.allows_by_default() };
         let below = |rules: &BTreeMap<String, Access>| {
             let found = rules.range(prefix.to_owned()..).take_while(|(name, _)| name.starts_with(prefix));
@@ -270,14 +266,14 @@ mod tests {
         let open = of("", DefaultPolicy::Allow);
         assert!(!open.acl(Read) && !open.acl(Write) && !open.snapshot());
         assert!(open.operator(Write) && open.keyring(Write) && open.agent("n", Write) && open.event("e", Write));
-        assert!(!open.is_everything());
+        assert!(!open.allows_everything());
         let reads = deny("acl = \"read\"");
         assert!(reads.acl(Read) && !reads.acl(Write) && !reads.snapshot());
         assert!(deny("acl = \"write\"").snapshot());
         let all = deny(super::super::GLOBAL_MANAGEMENT);
-        assert!(all.is_everything() && all.acl(Write) && all.keyring(Write) && all.operator(Write));
+        assert!(all.allows_everything() && all.acl(Write) && all.keyring(Write) && all.operator(Write));
         let nearly = format!("{}\nkey \"secret\" {{ policy = \"deny\" }}", super::super::GLOBAL_MANAGEMENT);
-        assert!(!deny(&nearly).is_everything() && !deny(&nearly).key("secret", Read));
+        assert!(!deny(&nearly).allows_everything() && !deny(&nearly).key("secret", Read));
         let none = deny("");
         assert!(!none.operator(Read) && !none.keyring(Read) && !none.query("q", Read) && !none.session("n", Read));
     }
@@ -297,11 +293,11 @@ mod tests {
             ("key \"a/\" { policy = \"write\" }", "a/", false),
             ("key_prefix \"\" { policy = \"write\" }", "", true),
         ] {
-            assert_eq!(deny(text).key_tree(prefix), allowed, "{text} {prefix}");
+            assert_eq!(deny(text).can_write_tree(prefix), allowed, "{text} {prefix}");
         }
-        assert!(of("", DefaultPolicy::Allow).key_tree(""));
-        assert!(!of("key \"a\" { policy = \"read\" }", DefaultPolicy::Allow).key_tree(""));
-        assert!(of("key \"a\" { policy = \"write\" }", DefaultPolicy::Allow).key_tree(""));
+        assert!(of("", DefaultPolicy::Allow).can_write_tree(""));
+        assert!(!of("key \"a\" { policy = \"read\" }", DefaultPolicy::Allow).can_write_tree(""));
+        assert!(of("key \"a\" { policy = \"write\" }", DefaultPolicy::Allow).can_write_tree(""));
     }
 
     #[test]

@@ -41,8 +41,7 @@ impl DerivedToken {
 
     /// Derives the credential with which the datacenter `to` executes replicated prepared queries in the datacenter of this token. It is
     /// valid for nothing else, and the holder of this token can verify it.
-    // rename-later: for_prepared_queries_of
-    pub fn lent(&self, to: &str) -> Self {
+    pub fn for_prepared_queries_of(&self, to: &str) -> Self {
         Self::derive(&self.0, PREPARED_QUERY_PURPOSE, to)
     }
 
@@ -57,8 +56,7 @@ impl DerivedToken {
     }
 
     /// Text form, sent in place of a token ([`crate::meta::TOKEN`]).
-    // rename-later: to_text
-    pub fn text(&self) -> String {
+    pub fn to_text(&self) -> String {
         let mut text = String::with_capacity(PREFIX.len() + 64);
         text.push_str(PREFIX);
         for byte in self.0 {
@@ -100,29 +98,38 @@ mod tests {
             DerivedToken::new(SECRET, "dc1 "),
             DerivedToken::new("9f2b7c1e-0000-4000-8000-000000000002", "dc1"),
             // A derived token is no key for tokens of other datacenters.
-            DerivedToken::new(&one.text(), "dc1"),
+            DerivedToken::new(&one.to_text(), "dc1"),
         ] {
             assert_ne!(one, other);
         }
         assert_eq!(format!("{one:?}"), "(hidden)");
         // The credential for prepared queries depends on the borrower, and is not a derived token.
-        assert_eq!(one.lent("dc2"), one.lent("DC2"));
-        assert_eq!(BTreeSet::from([one, one.lent("dc1"), one.lent("dc2"), one.lent("dc2").lent("dc2")]).len(), 4);
+        assert_eq!(one.for_prepared_queries_of("dc2"), one.for_prepared_queries_of("DC2"));
+        assert_eq!(
+            BTreeSet::from([
+                one,
+                one.for_prepared_queries_of("dc1"),
+                one.for_prepared_queries_of("dc2"),
+                one.for_prepared_queries_of("dc2").for_prepared_queries_of("dc2")
+            ])
+            .len(),
+            4
+        );
     }
 
     /// Test vectors computed with OpenSSL: other releases and implementations must derive the same.
     #[test]
     fn the_derivation_is_fixed() {
-        let text = DerivedToken::new(SECRET, "dc1").text();
+        let text = DerivedToken::new(SECRET, "dc1").to_text();
         assert_eq!(text, "derived:7734b9b5b41b7abe76f86388f52d319bc66d9019147308f5e7082b81c1b4eebf");
     }
 
     #[test]
     fn texts_are_read_back_and_secrets_are_none() {
         let one = DerivedToken::new(SECRET, "dc1");
-        assert_eq!(DerivedToken::parse(&one.text()), Some(one));
+        assert_eq!(DerivedToken::parse(&one.to_text()), Some(one));
         assert_eq!(DerivedToken::from_bytes(one.as_bytes()), Some(one));
-        let text = one.text();
+        let text = one.to_text();
         let short = "derived:00";
         for none in [SECRET, "", "derived:", short, &text[1..], &format!("{text}00"), &text.replace(':', ":x")] {
             assert_eq!(DerivedToken::parse(none), None, "{none}");

@@ -40,7 +40,7 @@ impl Authorizer {
             Permission::Operator(access) => self.operator(access),
             Permission::Of(Kind::Intention, name, access) => self.intention(name, access),
             Permission::Of(kind, name, access) => self.allows_name(kind, name, access),
-            Permission::KeyTree(prefix) => self.key_tree(prefix),
+            Permission::KeyTree(prefix) => self.can_write_tree(prefix),
         }
     }
 
@@ -69,7 +69,7 @@ mod tests {
     fn refusals_name_the_missing_permission() {
         let of = |accessor: &str| {
             let rules = Ruleset::parse("service \"web\" { policy = \"read\" } key_prefix \"a\" { policy = \"write\" }");
-            Authorizer::new(&rules.unwrap(), DefaultPolicy::Deny).of_token(accessor)
+            Authorizer::new(&rules.unwrap(), DefaultPolicy::Deny).with_accessor(accessor)
         };
         let write = Permission::Of(Kind::Service, "web", Access::Write);
         for (accessor, needed, text) in [

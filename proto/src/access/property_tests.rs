@@ -64,7 +64,7 @@ fn rules(kinds: &'static [Kind]) -> impl Strategy<Value = Vec<Rule>> {
 fn ruleset(rules: &[Rule]) -> Ruleset {
     let mut ruleset = Ruleset::default();
     for rule in rules {
-        ruleset.put(rule.kind, rule.is_prefix, &rule.name, rule.access);
+        ruleset.add_rule(rule.kind, rule.is_prefix, &rule.name, rule.access);
     }
     ruleset
 }

@@ -45,7 +45,7 @@ impl ResolvedToken {
         let reply = &self.reply;
         let default = if reply.default_allow { DefaultPolicy::Allow } else { DefaultPolicy::Deny };
         let rules = compile(datacenter, &reply.policies, &reply.service_identities, &reply.node_identities, default)?;
-        Ok(rules.of_token(&reply.accessor_id))
+        Ok(rules.with_accessor(&reply.accessor_id))
     }
 
     /// The datacenters, in lower case, to which some of its policies or identities are limited.
@@ -103,7 +103,7 @@ mod tests {
     fn one_denied_name_is_enough_not_to_read_all() {
         let reads_all = |rules: &str, default_allow| {
             let token = ResolvedToken::new(ResolveReply { default_allow, ..reply(rules, &[]) });
-            token.authorizer("dc1").unwrap().reads_all(Kind::Node)
+            token.authorizer("dc1").unwrap().can_read_all(Kind::Node)
         };
         assert!(reads_all(NODES, false) && reads_all("", true));
         assert!(!reads_all("", false) && !reads_all(r#"node_prefix "a" { policy = "write" }"#, false));

@@ -155,7 +155,7 @@ impl Ruleset {
             return Err(RuleError::TooLarge);
         }
         let mut rules = Self::default();
-        for member in &hcl::rules(text)? {
+        for member in &hcl::parse_rules(text)? {
             rules.add_member(member)?;
         }
         Ok(rules)
@@ -182,16 +182,14 @@ impl Ruleset {
     }
 
     /// Adds one rule.
-    // rename-later: add_rule
-    pub fn put(&mut self, kind: Kind, prefix: bool, name: &str, access: Access) {
+    pub fn add_rule(&mut self, kind: Kind, prefix: bool, name: &str, access: Access) {
         let table = if prefix { &mut self.prefix } else { &mut self.exact };
         let slot = table.entry(kind).or_default().entry(name.to_owned()).or_insert(access);
         *slot = (*slot).max(access);
     }
 
     /// Whether the rules grant read access to every name of a kind, whatever the default policy.
-    // rename-later: can_read_all
-    pub fn reads_all(&self, kind: Kind) -> bool {
+    pub fn can_read_all(&self, kind: Kind) -> bool {
         let mut rules = [&self.exact, &self.prefix].into_iter().filter_map(|table| table.get(&kind)).flatten();
         self.prefix.get(&kind).is_some_and(|rules| rules.contains_key(""))
             && rules.all(|(_, access)| access.grants(Access::Read))
@@ -271,9 +269,9 @@ impl Ruleset {
                 };
 
                 let access = read(text("policy")?)?;
-                self.put(kind, prefix, name, access);
+                self.add_rule(kind, prefix, name, access);
                 if kind == Kind::Service && !text("intentions")?.is_empty() {
-                    self.put(Kind::Intention, prefix, name, read(text("intentions")?)?);
+                    self.add_rule(Kind::Intention, prefix, name, read(text("intentions")?)?);
                 }
                 Ok(())
             }
@@ -407,9 +405,9 @@ mod tests {
             for high in &order[at..] {
                 for (first, second) in [(low, *high), (*high, low)] {
                     let mut rules = Ruleset::default();
-                    rules.put(Kind::Key, true, "a", first);
+                    rules.add_rule(Kind::Key, true, "a", first);
                     let mut other = Ruleset::default();
-                    other.put(Kind::Key, true, "a", second);
+                    other.add_rule(Kind::Key, true, "a", second);
                     rules.merge(&other);
                     assert_eq!(prefix(&rules, Kind::Key, "a"), Some(*high));
                 }

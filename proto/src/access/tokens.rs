@@ -15,8 +15,7 @@ impl Secret {
     }
 
     /// Whether a text can be sent as a token in a header.
-    // rename-later: is_valid
-    pub fn fits(text: &str) -> bool {
+    pub fn is_valid(text: &str) -> bool {
         text.bytes().all(|b| (0x21..0x7f).contains(&b))
     }
 }
@@ -53,13 +52,13 @@ pub enum TokenKind {
     /// For DNS.
     Dns,
     /// For services and checks in configuration files that name no token.
-    // rename-later: ConfigFiles
-    Files,
+    ConfigFiles,
 }
 
 impl TokenKind {
     /// All uses.
-    pub const ALL: [Self; 6] = [Self::Default, Self::Agent, Self::Recovery, Self::Replication, Self::Dns, Self::Files];
+    pub const ALL: [Self; 6] =
+        [Self::Default, Self::Agent, Self::Recovery, Self::Replication, Self::Dns, Self::ConfigFiles];
 
     /// Names in `/v1/agent/token/`; the second one is that of later versions of Consul.
     pub fn names(self) -> [&'static str; 2] {
@@ -69,7 +68,7 @@ impl TokenKind {
             Self::Recovery => ["agent_master", "agent_recovery"],
             Self::Replication => ["replication", "acl_replication_token"],
             Self::Dns => ["dns", "acl_dns_token"],
-            Self::Files => ["config_file_service_registration", "config_file_registration"],
+            Self::ConfigFiles => ["config_file_service_registration", "config_file_registration"],
         }
     }
 
@@ -106,25 +105,23 @@ impl Tokens {
     }
 
     /// The token; `None`: not configured.
-    // rename-later: get
-    pub fn of(&self, kind: TokenKind) -> Option<Arc<str>> {
+    pub fn get(&self, kind: TokenKind) -> Option<Arc<str>> {
         self.entry(kind).map(|(secret, _)| secret)
     }
 
     /// The token if it was set over HTTP. Only those are persisted, so that removing a token from the files takes effect.
-    // rename-later: get_if_set_over_http
-    pub fn told(&self, kind: TokenKind) -> Option<Arc<str>> {
+    pub fn get_if_set_over_http(&self, kind: TokenKind) -> Option<Arc<str>> {
         self.entry(kind).filter(|(_, is_from_http)| *is_from_http).map(|(secret, _)| secret)
     }
 
     /// The token for the agent's own requests: its own, else the default one.
     pub fn agent(&self) -> Option<Arc<str>> {
-        self.of(TokenKind::Agent).or_else(|| self.of(TokenKind::Default))
+        self.get(TokenKind::Agent).or_else(|| self.get(TokenKind::Default))
     }
 
     /// The token for DNS and views: their own, else the default one.
     pub fn dns(&self) -> Option<Arc<str>> {
-        self.of(TokenKind::Dns).or_else(|| self.of(TokenKind::Default))
+        self.get(TokenKind::Dns).or_else(|| self.get(TokenKind::Default))
     }
 
     /// Sets a token from the configuration files; empty: removes it. Returns whether it changed.
@@ -133,8 +130,7 @@ impl Tokens {
     }
 
     /// Sets a token from an HTTP request. Returns whether it changed.
-    // rename-later: set_from_http
-    pub fn tell(&self, kind: TokenKind, secret: &str) -> bool {
+    pub fn set_from_http(&self, kind: TokenKind, secret: &str) -> bool {
         self.put(kind, secret, true)
     }
 
@@ -162,15 +158,18 @@ mod tests {
         assert_eq!(TokenKind::parse("acl_agent_master_token"), Some(TokenKind::Recovery));
         assert_eq!(TokenKind::parse("x"), None);
         for kind in TokenKind::ALL {
-            assert_eq!(tokens.of(kind).as_deref(), Some(kind.names()[0]));
+            assert_eq!(tokens.get(kind).as_deref(), Some(kind.names()[0]));
         }
         assert_eq!(tokens.agent().as_deref(), Some("agent"));
         tokens.set(TokenKind::Agent, "");
         assert_eq!(tokens.agent().as_deref(), Some("default"));
         assert_eq!(format!("{tokens:?}"), "Tokens");
-        assert!(tokens.tell(TokenKind::Agent, "told") && !tokens.set(TokenKind::Default, "default"));
-        assert_eq!((tokens.told(TokenKind::Agent).as_deref(), tokens.told(TokenKind::Default)), (Some("told"), None));
+        assert!(tokens.set_from_http(TokenKind::Agent, "told") && !tokens.set(TokenKind::Default, "default"));
+        assert_eq!(
+            (tokens.get_if_set_over_http(TokenKind::Agent).as_deref(), tokens.get_if_set_over_http(TokenKind::Default)),
+            (Some("told"), None)
+        );
         assert!(!tokens.set(TokenKind::Agent, "told"), "the same, by a file now");
-        assert_eq!(tokens.told(TokenKind::Agent), None);
+        assert_eq!(tokens.get_if_set_over_http(TokenKind::Agent), None);
     }
 }

@@ -14,8 +14,7 @@ use tower::{Service, ServiceExt};
 use super::rejection::Reason;
 
 /// Maximum message size in bytes: a full transaction has 64 values of 512 KiB, a list of 10,000 instances about ten megabytes.
-// rename-later: MAX_MESSAGE_BYTES
-pub const MAX_MESSAGE: usize = 64 << 20;
+pub const MAX_MESSAGE_BYTES: usize = 64 << 20;
 
 /// Request of a channel.
 pub type Request = http::Request<Body>;
@@ -118,7 +117,7 @@ mod tests {
         let waker = std::task::Waker::noop();
         let Poll::Ready(outcome) = call.as_mut().poll(&mut Context::from_waker(waker)) else { panic!("it waits") };
         let status = outcome.unwrap_err();
-        assert_eq!(Reason::of(&status), Reason::Unreachable);
+        assert_eq!(Reason::from_status(&status), Reason::Unreachable);
         assert_eq!(status.message(), "connect: refused");
     }
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use tonic::Status;
 
-use super::meta::{ResponseMeta, Meta};
+use super::meta::{Meta, ResponseMeta};
 use crate::catalog::{RegisterRequest, WriteReply};
 use crate::health::{ServiceHealthReply, ServiceHealthRequest};
 use crate::kv::{ApplyReply, ApplyRequest, Entry};

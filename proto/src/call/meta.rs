@@ -26,8 +26,7 @@ pub const HOPS: HeaderName = HeaderName::from_static("causeway-hops");
 /// certificate. All of them must be permitted, so that a forged entry can only lose rights.
 pub const FROM: HeaderName = HeaderName::from_static("causeway-from");
 /// Idempotency key of a write: see [`IdempotencyKey`].
-// rename-later: IDEMPOTENCY_KEY
-pub const CALL: HeaderName = HeaderName::from_static("causeway-call-id");
+pub const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("causeway-call-id");
 /// For views of another datacenter. In a subscription: maximum staleness in milliseconds while that is unreachable. In the response: age
 /// of the content.
 pub const LAST_KNOWN: HeaderName = HeaderName::from_static("causeway-last-known-ms");
@@ -62,8 +61,7 @@ pub const MAX_WAIT: Duration = Duration::from_secs(600);
 pub const DEFAULT_WAIT: Duration = Duration::from_secs(300);
 
 /// The datacenter at the other end of the link: the last one in [`FROM`], and the only one proven by a certificate.
-// rename-later: direct_caller
-pub fn neighbour(from: &str) -> &str {
+pub fn direct_caller(from: &str) -> &str {
     from.rsplit(',').next().unwrap_or_default().trim()
 }
 
@@ -112,16 +110,14 @@ impl IdempotencyKey {
     }
 
     /// Value in the header.
-    // rename-later: header_value
-    pub fn value(self) -> HeaderValue {
+    pub fn header_value(self) -> HeaderValue {
         let text = format!("{:032x}.{}", self.id, self.age.as_millis());
         HeaderValue::try_from(text).unwrap_or(HeaderValue::from_static(""))
     }
 
     /// Parses the header; malformed ones count as absent.
-    // rename-later: from_headers
-    pub fn of(headers: &HeaderMap) -> Option<Self> {
-        let (id, age) = headers.get(CALL)?.to_str().ok()?.split_once('.')?;
+    pub fn from_headers(headers: &HeaderMap) -> Option<Self> {
+        let (id, age) = headers.get(IDEMPOTENCY_KEY)?.to_str().ok()?.split_once('.')?;
         if id.len() != 32 {
             return None;
         }
@@ -153,8 +149,7 @@ pub struct Meta {
     /// Trace context.
     pub trace: Option<Trace>,
     /// Idempotency key of a write; `None`: it is not retried.
-    // rename-later: idempotency_key
-    pub call: Option<IdempotencyKey>,
+    pub idempotency_key: Option<IdempotencyKey>,
     /// Maximum staleness of a view while its datacenter is unreachable; `None`: it must be current.
     pub last_known: Option<Duration>,
     /// Timeout of a call that does not block; `None`: the one in the headers, or the server's. Not read from headers: whoever forwards a call
@@ -187,7 +182,7 @@ impl Meta {
         put(HOPS, (self.hops > 0).then(|| self.hops.to_string()));
         put(FROM, self.from.clone());
         put(TRACEPARENT, self.trace.map(|t| t.to_string()));
-        put(CALL, self.call.and_then(|c| c.value().to_str().ok().map(str::to_owned)));
+        put(IDEMPOTENCY_KEY, self.idempotency_key.and_then(|c| c.header_value().to_str().ok().map(str::to_owned)));
         put(LAST_KNOWN, self.last_known.map(|age| age.as_millis().to_string()));
 
         if let Some(timeout) = self.timeout {
@@ -212,8 +207,8 @@ impl Meta {
             wait: text(&WAIT).and_then(|v| v.parse().ok()).map(Duration::from_millis),
             hops: text(&HOPS).and_then(|v| v.parse().ok()).unwrap_or(0),
             from: headers.get(&FROM).map(|v| v.to_str().unwrap_or("?").to_owned()),
-            trace: Trace::of(headers),
-            call: IdempotencyKey::of(headers),
+            trace: Trace::from_headers(headers),
+            idempotency_key: IdempotencyKey::from_headers(headers),
             last_known: last_known(headers),
             timeout: None,
         }
@@ -282,8 +277,7 @@ impl ResponseMeta {
     }
 
     /// Parses the headers of a tonic response.
-    // rename-later: from_response
-    pub fn of<T>(response: &tonic::Response<T>) -> Self {
+    pub fn from_response<T>(response: &tonic::Response<T>) -> Self {
         Self::read(response.metadata().as_ref())
     }
 }
@@ -319,7 +313,7 @@ mod tests {
     #[test]
     fn only_the_neighbour_is_proven() {
         for (from, proven) in [("dc3", "dc3"), ("made-up,dc1, dc3", "dc3"), ("", "")] {
-            assert_eq!(neighbour(from), proven, "{from}");
+            assert_eq!(direct_caller(from), proven, "{from}");
         }
     }
 
@@ -353,7 +347,7 @@ mod tests {
             hops: 2,
             from: Some("dc3,dc1".into()),
             trace: Trace::parse("00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"),
-            call: Some(IdempotencyKey::new(7).aged(Duration::from_millis(1500))),
+            idempotency_key: Some(IdempotencyKey::new(7).aged(Duration::from_millis(1500))),
             last_known: Some(Duration::from_secs(72 * 3600)),
             timeout: None,
         };
@@ -376,11 +370,14 @@ mod tests {
     fn what_is_no_call_id_counts_as_absent() {
         let mut headers = HeaderMap::new();
         for bad in ["", "7", "7.0", "00000000000000000000000000000007.", "x.1"] {
-            headers.insert(CALL, HeaderValue::from_static(bad));
-            assert_eq!(IdempotencyKey::of(&headers), None, "{bad}");
+            headers.insert(IDEMPOTENCY_KEY, HeaderValue::from_static(bad));
+            assert_eq!(IdempotencyKey::from_headers(&headers), None, "{bad}");
         }
-        headers.insert(CALL, HeaderValue::from_static("00000000000000000000000000000007.12"));
-        assert_eq!(IdempotencyKey::of(&headers), Some(IdempotencyKey { id: 7, age: Duration::from_millis(12) }));
+        headers.insert(IDEMPOTENCY_KEY, HeaderValue::from_static("00000000000000000000000000000007.12"));
+        assert_eq!(
+            IdempotencyKey::from_headers(&headers),
+            Some(IdempotencyKey { id: 7, age: Duration::from_millis(12) })
+        );
     }
 
     #[test]

@@ -26,17 +26,15 @@ pub struct Method {
     /// Its effect on data.
     pub kind: Kind,
     /// Whether it may be called in another datacenter.
-    // rename-later: is_cross_datacenter
-    pub crosses: bool,
+    pub is_cross_datacenter: bool,
 }
 
 const fn row(path: &'static str, kind: Kind, crosses: bool) -> Method {
-    Method { path, kind, crosses }
+    Method { path, kind, is_cross_datacenter: crosses }
 }
 
 /// Lists the datacenters and links that a gateway knows. Agents call it through a server; other datacenters may call it too.
-// rename-later: LIST_DATACENTERS
-pub const SITES: &str = "/causeway.federation.v1.Directory/Sites";
+pub const LIST_DATACENTERS: &str = "/causeway.federation.v1.Directory/Sites";
 /// Diagnoses links from a gateway; slow.
 pub const EXAMINE: &str = "/causeway.federation.v1.Directory/Examine";
 /// Renews a certificate; served by the gateways of every datacenter.
@@ -74,7 +72,7 @@ pub const TABLE: &[Method] = &[
     row("/causeway.event.v1.Events/Fire", Kind::Local, true),
     row(EXAMINE, Kind::Gateways, false),
     row(RENEW, Kind::Local, true),
-    row(SITES, Kind::Local, true),
+    row(LIST_DATACENTERS, Kind::Local, true),
     row("/causeway.federation.v1.Gossip/Echo", Kind::Gateways, false),
     row("/causeway.federation.v1.Gossip/Exchange", Kind::Gateways, false),
     row("/causeway.health.v1.Health/ChecksInState", Kind::Read, true),

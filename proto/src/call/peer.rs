@@ -76,8 +76,7 @@ impl Peer {
     }
 
     /// Whether its certificate has this role in this datacenter.
-    // rename-later: has_role
-    pub fn is(&self, role: Role, datacenter: &str) -> bool {
+    pub fn has_role(&self, role: Role, datacenter: &str) -> bool {
         self.identities.iter().any(|i| i.role == role && i.datacenter == datacenter)
     }
 }

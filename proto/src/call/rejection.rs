@@ -26,8 +26,7 @@ pub enum Reason {
     /// The target datacenter is known and unreachable. The outcome of a write in flight is unknown.
     Unreachable,
     /// The outcome of a write is unknown.
-    // rename-later: OutcomeUnknown
-    Doubtful,
+    OutcomeUnknown,
     /// Too many calls in flight (HTTP 429).
     Overloaded,
     /// The deadline passed.
@@ -98,7 +97,7 @@ impl Interruption {
 
     /// The error with this cause.
     pub fn status(self) -> Status {
-        let mut status = Reason::Doubtful.status(self.text());
+        let mut status = Reason::OutcomeUnknown.status(self.text());
         let mut headers = std::mem::take(status.metadata_mut()).into_headers();
         headers.insert(crate::meta::INTERRUPTED, HeaderValue::from_static(self.as_str()));
         *status.metadata_mut() = tonic::metadata::MetadataMap::from_headers(headers);
@@ -106,8 +105,7 @@ impl Interruption {
     }
 
     /// The cause that an error names.
-    // rename-later: from_status
-    pub fn of(status: &Status) -> Option<Self> {
+    pub fn from_status(status: &Status) -> Option<Self> {
         let named = status.metadata().as_ref().get(crate::meta::INTERRUPTED).map(HeaderValue::as_bytes);
         // Servers of 0.1.0 say it only in the text.
         Self::ALL.into_iter().find(|it| match named {
@@ -157,7 +155,7 @@ impl Reason {
         Self::NoLeader,
         Self::NoPath,
         Self::Unreachable,
-        Self::Doubtful,
+        Self::OutcomeUnknown,
         Self::Overloaded,
         Self::Deadline,
         Self::Draining,
@@ -175,7 +173,7 @@ impl Reason {
             Self::NoLeader => "no-leader",
             Self::NoPath => "no-path",
             Self::Unreachable => "unreachable",
-            Self::Doubtful => "doubtful",
+            Self::OutcomeUnknown => "doubtful",
             Self::Overloaded => "overloaded",
             Self::Deadline => "deadline",
             Self::Draining => "draining",
@@ -190,7 +188,9 @@ impl Reason {
             Self::NotFound => Code::NotFound,
             Self::Denied => Code::PermissionDenied,
             Self::TooLarge => Code::OutOfRange,
-            Self::NoLeader | Self::NoPath | Self::Unreachable | Self::Doubtful | Self::Draining => Code::Unavailable,
+            Self::NoLeader | Self::NoPath | Self::Unreachable | Self::OutcomeUnknown | Self::Draining => {
+                Code::Unavailable
+            }
             Self::Overloaded => Code::ResourceExhausted,
             Self::Deadline => Code::DeadlineExceeded,
             Self::Internal => Code::Internal,
@@ -207,8 +207,7 @@ impl Reason {
     }
 
     /// The reason of a status; for those of libraries, the nearest to the code.
-    // rename-later: from_status
-    pub fn of(status: &Status) -> Self {
+    pub fn from_status(status: &Status) -> Self {
         let named = status.metadata().as_ref().get(super::meta::REASON);
         if let Some(named) = named.and_then(|v| v.to_str().ok())
             && let Some(reason) = Self::ALL.into_iter().find(|r| r.as_str() == named)
@@ -250,19 +249,22 @@ mod tests {
     fn interrupted_writes_are_told_by_value_and_of_release_0_1_0_by_text() {
         for it in Interruption::ALL {
             let status = it.status();
-            assert_eq!((Reason::of(&status), Interruption::of(&status)), (Reason::Doubtful, Some(it)));
-            assert_eq!(Interruption::of(&Reason::Doubtful.status(it.text())), Some(it));
+            assert_eq!(
+                (Reason::from_status(&status), Interruption::from_status(&status)),
+                (Reason::OutcomeUnknown, Some(it))
+            );
+            assert_eq!(Interruption::from_status(&Reason::OutcomeUnknown.status(it.text())), Some(it));
             let reworded = Status::with_metadata(status.code(), "something else", status.metadata().clone());
-            assert_eq!(Interruption::of(&reworded), Some(it));
+            assert_eq!(Interruption::from_status(&reworded), Some(it));
         }
-        assert_eq!(Interruption::of(&Reason::Doubtful.status("who knows")), None);
+        assert_eq!(Interruption::from_status(&Reason::OutcomeUnknown.status("who knows")), None);
     }
 
     #[test]
     fn a_reason_survives_its_status() {
         for reason in Reason::ALL {
             let status = reason.status("why");
-            assert_eq!(Reason::of(&status), reason);
+            assert_eq!(Reason::from_status(&status), reason);
             assert_eq!(status.message(), "why");
         }
     }
@@ -270,7 +272,7 @@ mod tests {
     #[test]
     fn what_is_not_exported_is_told_from_other_denials() {
         let refused = not_exported("this method");
-        assert_eq!(Reason::of(&refused), Reason::Denied);
+        assert_eq!(Reason::from_status(&refused), Reason::Denied);
         assert!(is_not_exported(&refused) && !is_not_exported(&Reason::Denied.status("Permission denied")));
         assert!(is_not_exported(&Reason::Denied.status(refused.message())), "as a server of 0.1.0 says it");
     }
@@ -278,14 +280,14 @@ mod tests {
     #[test]
     fn a_removed_datacenter_is_told_from_one_that_was_never_seen() {
         let refused = removed();
-        assert_eq!((Reason::of(&refused), refused.message()), (Reason::NoPath, NO_PATH));
+        assert_eq!((Reason::from_status(&refused), refused.message()), (Reason::NoPath, NO_PATH));
         assert!(is_removed(&refused) && !is_removed(&Reason::NoPath.status(NO_PATH)));
     }
 
     #[test]
     fn a_datacenter_without_access_control_is_told_from_other_refusals() {
         let refused = acl_disabled();
-        assert_eq!(Reason::of(&refused), Reason::Refused);
+        assert_eq!(Reason::from_status(&refused), Reason::Refused);
         assert!(is_acl_disabled(&refused) && !is_acl_disabled(&Reason::Refused.status("no")));
         assert!(is_acl_disabled(&Reason::Refused.status(refused.message())), "as a server of 0.1.0 says it");
     }
@@ -293,14 +295,14 @@ mod tests {
     #[test]
     fn a_token_before_the_first_one_is_told_from_other_denials() {
         let refused = acl_not_bootstrapped();
-        assert_eq!(Reason::of(&refused), Reason::Denied);
+        assert_eq!(Reason::from_status(&refused), Reason::Denied);
         assert!(is_acl_not_bootstrapped(&refused));
         assert!(!is_acl_not_bootstrapped(&Reason::Denied.status(refused.message())));
     }
 
     #[test]
     fn a_status_of_a_library_has_a_reason_too() {
-        assert_eq!(Reason::of(&Status::unavailable("connection refused")), Reason::Unreachable);
-        assert_eq!(Reason::of(&Status::unimplemented("x")), Reason::Internal);
+        assert_eq!(Reason::from_status(&Status::unavailable("connection refused")), Reason::Unreachable);
+        assert_eq!(Reason::from_status(&Status::unimplemented("x")), Reason::Internal);
     }
 }

@@ -19,8 +19,7 @@ pub struct Trace {
 
 impl Trace {
     /// Starts a sampled trace. Both numbers are random; 0 is invalid and becomes 1.
-    // rename-later: new
-    pub fn begin(id: u128, span: u64) -> Self {
+    pub fn new(id: u128, span: u64) -> Self {
         Self { id: id.max(1), span: span.max(1), flags: 1 }
     }
 
@@ -39,8 +38,7 @@ impl Trace {
     }
 
     /// Parses the header of a call.
-    // rename-later: from_headers
-    pub fn of(headers: &HeaderMap) -> Option<Self> {
+    pub fn from_headers(headers: &HeaderMap) -> Option<Self> {
         headers.get(TRACEPARENT).and_then(|v| v.to_str().ok()).and_then(Self::parse)
     }
 
@@ -89,7 +87,7 @@ impl fmt::Display for SpanId {
 
 /// Sets a new span ID in a call's header, in its trace or a new one, and returns it. Both numbers are random.
 pub fn renew(headers: &mut HeaderMap, id: u128, span: u64) -> Trace {
-    let trace = Trace::of(headers).map_or_else(|| Trace::begin(id, span), |trace| trace.child(span));
+    let trace = Trace::from_headers(headers).map_or_else(|| Trace::new(id, span), |trace| trace.child(span));
     if let Ok(value) = HeaderValue::try_from(trace.to_string()) {
         headers.insert(TRACEPARENT, value);
     }
@@ -140,7 +138,7 @@ mod tests {
         headers.insert(TRACEPARENT, HeaderValue::from_static(EXAMPLE));
         let hop = renew(&mut headers, 7, 8);
         assert_eq!(hop.to_string(), "00-0af7651916cd43dd8448eb211c80319c-0000000000000008-01");
-        assert_eq!(Trace::of(&headers), Some(hop));
+        assert_eq!(Trace::from_headers(&headers), Some(hop));
         assert_eq!(
             (hop.id().to_string().as_str(), hop.span().to_string().as_str()),
             (&EXAMPLE[3..35], "0000000000000008")

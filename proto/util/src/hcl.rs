@@ -42,8 +42,7 @@ pub fn parse(text: &str) -> Result<Value, HclError> {
 }
 
 /// Parses ACL rules. Keeps the order, and members with repeated keys.
-// rename-later: parse_rules
-pub fn rules(text: &str) -> Result<Vec<Member>, HclError> {
+pub fn parse_rules(text: &str) -> Result<Vec<Member>, HclError> {
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     let mut parser = Parser::new(text, Dialect::Rules);
     let (first, opened) = parser.next()?;

@@ -32,8 +32,7 @@ pub struct QuotaGuard<K: Eq + Hash> {
 
 impl<K: Eq + Hash + Clone> Quotas<K> {
     /// Reserves an amount; `None` if the holder would exceed `max_per_holder`, or all holders `max_total`.
-    // rename-later: try_reserve
-    pub fn take(
+    pub fn try_reserve(
         self: &Arc<Self>,
         holder: K,
         amount: usize,
@@ -41,12 +40,11 @@ impl<K: Eq + Hash + Clone> Quotas<K> {
         max_total: usize,
     ) -> Option<QuotaGuard<K>> {
         let mut guard = QuotaGuard { quotas: Arc::clone(self), holder, amount: 0 };
-        guard.more(amount, max_per_holder, max_total).then_some(guard)
+        guard.try_grow(amount, max_per_holder, max_total).then_some(guard)
     }
 
     /// Reserves any amount for a holder that has nothing yet, whatever the limits; `None` for others.
-    // rename-later: reserve_first
-    pub fn first(self: &Arc<Self>, holder: K, amount: usize) -> Option<QuotaGuard<K>> {
+    pub fn reserve_first(self: &Arc<Self>, holder: K, amount: usize) -> Option<QuotaGuard<K>> {
         let mut usage = self.0.lock();
         if usage.by_holder.contains_key(&holder) {
             return None;
@@ -57,8 +55,7 @@ impl<K: Eq + Hash + Clone> Quotas<K> {
     }
 
     /// Usage of all holders.
-    // rename-later: total
-    pub fn taken(&self) -> usize {
+    pub fn total(&self) -> usize {
         self.0.lock().total
     }
 }
@@ -70,8 +67,7 @@ impl<K: Eq + Hash + Clone> QuotaGuard<K> {
     }
 
     /// Reserves more; `false`, without a change, if that would exceed a limit.
-    // rename-later: try_grow
-    pub fn more(&mut self, amount: usize, max_per_holder: usize, max_total: usize) -> bool {
+    pub fn try_grow(&mut self, amount: usize, max_per_holder: usize, max_total: usize) -> bool {
         let mut usage = self.quotas.0.lock();
         let own = usage.by_holder.get(&self.holder).copied().unwrap_or(0).saturating_add(amount);
         let sum = usage.total.saturating_add(amount);
@@ -121,9 +117,9 @@ impl<K: Eq + Hash + Clone> RequestBytes<K> {
             return true;
         }
         match guard {
-            Some(guard) => guard.more(size.saturating_sub(guard.amount()), self.max_per_holder, self.max_total),
+            Some(guard) => guard.try_grow(size.saturating_sub(guard.amount()), self.max_per_holder, self.max_total),
             None => {
-                *guard = self.quotas.take(holder.clone(), size, self.max_per_holder, self.max_total);
+                *guard = self.quotas.try_reserve(holder.clone(), size, self.max_per_holder, self.max_total);
                 guard.is_some()
             }
         }
@@ -160,14 +156,14 @@ mod tests {
     #[test]
     fn one_cannot_take_all_there_is() {
         let quotas: Arc<Quotas<&str>> = Arc::default();
-        let guard: Vec<_> = (0..2).map(|_| quotas.take("a", 1, 2, 3).unwrap()).collect();
-        assert!(quotas.take("a", 1, 2, 3).is_none());
-        let mut other = quotas.take("b", 1, 2, 3).unwrap();
-        assert!(quotas.take("c", 1, 2, 3).is_none() && !other.more(1, 2, 3), "all there is");
+        let guard: Vec<_> = (0..2).map(|_| quotas.try_reserve("a", 1, 2, 3).unwrap()).collect();
+        assert!(quotas.try_reserve("a", 1, 2, 3).is_none());
+        let mut other = quotas.try_reserve("b", 1, 2, 3).unwrap();
+        assert!(quotas.try_reserve("c", 1, 2, 3).is_none() && !other.try_grow(1, 2, 3), "all there is");
         drop(guard);
-        assert!(other.more(1, 2, 3) && !other.more(1, 2, 3));
-        assert!(quotas.take("a", 1, 2, 3).is_some() && quotas.taken() == 2);
+        assert!(other.try_grow(1, 2, 3) && !other.try_grow(1, 2, 3));
+        assert!(quotas.try_reserve("a", 1, 2, 3).is_some() && quotas.total() == 2);
         drop(other);
-        assert!(quotas.taken() == 0 && quotas.0.lock().by_holder.is_empty(), "holders without usage are removed");
+        assert!(quotas.total() == 0 && quotas.0.lock().by_holder.is_empty(), "holders without usage are removed");
     }
 }

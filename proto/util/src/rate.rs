@@ -13,8 +13,7 @@ pub struct Rate {
 
 impl Rate {
     /// From Consul's settings, where a negative rate means unlimited.
-    // rename-later: new
-    pub fn of(per_second: f64, burst: u32) -> Self {
+    pub fn new(per_second: f64, burst: u32) -> Self {
         Self { per_second: if per_second < 0.0 { f64::INFINITY } else { per_second }, burst }
     }
 }
@@ -34,15 +33,13 @@ impl Bucket {
     }
 
     /// Changes the rate; tokens remain, up to the new size of the bucket.
-    // rename-later: set_rate
-    pub fn set(&mut self, rate: Rate) {
+    pub fn set_rate(&mut self, rate: Rate) {
         self.tokens = self.tokens.min(f64::from(rate.burst));
         self.rate = rate;
     }
 
     /// Takes a token; `false`: none is left.
-    // rename-later: try_acquire
-    pub fn take(&mut self, now: Instant) -> bool {
+    pub fn try_acquire(&mut self, now: Instant) -> bool {
         if self.rate.per_second.is_infinite() {
             return true;
         }
@@ -66,8 +63,8 @@ mod tests {
     #[allow(clippy::disallowed_methods, reason = "any instant does")]
     fn as_many_as_the_rate_and_a_burst() {
         let start = Instant::now();
-        let mut bucket = Bucket::new(Rate::of(10.0, 3));
-        let let_through = |bucket: &mut Bucket, ms| bucket.take(start + Duration::from_millis(ms));
+        let mut bucket = Bucket::new(Rate::new(10.0, 3));
+        let let_through = |bucket: &mut Bucket, ms| bucket.try_acquire(start + Duration::from_millis(ms));
         assert_eq!((0..5).filter(|_| let_through(&mut bucket, 0)).count(), 3);
         assert!(!let_through(&mut bucket, 90) && let_through(&mut bucket, 110));
         assert_eq!(
@@ -75,9 +72,9 @@ mod tests {
             3,
             "rest is not saved up beyond the burst"
         );
-        bucket.set(Rate::of(-1.0, 1));
+        bucket.set_rate(Rate::new(-1.0, 1));
         assert!((0..1000).all(|_| let_through(&mut bucket, 60_000)));
-        bucket.set(Rate::of(0.0, 1));
+        bucket.set_rate(Rate::new(0.0, 1));
         assert_eq!((0..9).filter(|_| let_through(&mut bucket, 120_000)).count(), 0, "what was taken stays taken");
     }
 }

@@ -55,8 +55,8 @@ impl<K: Eq + Hash + Clone + Send + 'static> ResponseBudget<K> {
         if bytes.len() < MIN_COUNTED_BYTES {
             return Some(bytes);
         }
-        let counted = self.quotas.take(client.clone(), bytes.len(), self.max_per_client, self.max_total);
-        let guard = counted.or_else(|| self.quotas.first(client, bytes.len()))?;
+        let counted = self.quotas.try_reserve(client.clone(), bytes.len(), self.max_per_client, self.max_total);
+        let guard = counted.or_else(|| self.quotas.reserve_first(client, bytes.len()))?;
         Some(Bytes::from_owner(ReservedBytes { bytes, _guard: guard }))
     }
 }
@@ -80,6 +80,6 @@ mod tests {
         assert!(budget.reserve(of(1), large.clone()).is_none(), "some of it is still to be taken");
         drop((part, guard));
         assert!(budget.reserve(of(1), large).is_some());
-        assert_eq!(budget.quotas.taken(), 0);
+        assert_eq!(budget.quotas.total(), 0);
     }
 }

@@ -41,8 +41,7 @@ pub struct TimeText {
 
 impl TimeText {
     /// The text of nanoseconds of Unix time; 0 becomes Go's zero time.
-    // rename-later: from_unix_nanos
-    pub fn of(ns: u64) -> Self {
+    pub fn from_unix_nanos(ns: u64) -> Self {
         if ns == 0 {
             return Self { text: *b"0001-01-01T00:00:00Z..........", len: 20 };
         }
@@ -88,7 +87,7 @@ impl TimeText {
 
 /// Formats nanoseconds of Unix time; 0 becomes Go's zero time.
 pub fn format(ns: u64) -> String {
-    TimeText::of(ns).as_str().to_owned()
+    TimeText::from_unix_nanos(ns).as_str().to_owned()
 }
 
 /// Parses a time into nanoseconds of Unix time; `None`: malformed, before 1970, or after April 2262 (63 bits).

@@ -10,8 +10,7 @@ pub fn format(id: u128) -> String {
 }
 
 /// A UUID of version 4, made of these random bits.
-// rename-later: v4_from_bits
-pub fn random(bits: u128) -> String {
+pub fn v4_from_bits(bits: u128) -> String {
     format(bits & !(0xf << 76) & !(0x3 << 62) | (0x4 << 76) | (0x2 << 62))
 }
 
@@ -38,8 +37,8 @@ mod tests {
         let text = "43253f6d-d639-1de5-3e2c-513cd5fc5d48";
         assert_eq!(parse(text).map(format).as_deref(), Some(text));
         assert_eq!(parse(&text.to_uppercase()), parse(text));
-        assert_eq!(random(0), "00000000-0000-4000-8000-000000000000");
-        assert_eq!(random(u128::MAX), "ffffffff-ffff-4fff-bfff-ffffffffffff");
+        assert_eq!(v4_from_bits(0), "00000000-0000-4000-8000-000000000000");
+        assert_eq!(v4_from_bits(u128::MAX), "ffffffff-ffff-4fff-bfff-ffffffffffff");
         for bad in ["", "43253f6dd6391de53e2c513cd5fc5d48", "+3253f6d-d639-1de5-3e2c-513cd5fc5d48", &text[1..]] {
             assert_eq!(parse(bad), None, "{bad}");
         }
@@ -64,7 +63,7 @@ mod property_tests {
 
         #[test]
         fn random_uuids_have_version_4_and_the_standard_variant(bits: u128) {
-            let text = random(bits);
+            let text = v4_from_bits(bits);
             prop_assert!(is_valid(&text));
             prop_assert_eq!(&text[14..15], "4");
             prop_assert!("89ab".contains(&text[19..20]));

@@ -44,7 +44,7 @@ fn sources(input: &Input) -> Result<Sources, ConfigError> {
     }
     let format = config_format(input)?;
     let fragments = input.values("hcl").to_vec();
-    Ok(Sources { paths, format, pieces: fragments, flags, partial: false })
+    Ok(Sources { paths, format, inline_hcl: fragments, flags, partial: false })
 }
 
 /// Parses the value of [`CONFIG_FORMAT`].

@@ -113,7 +113,7 @@ fn merge_by_time(changes: Vec<Change>) -> Vec<Change> {
 fn poll_delay(index: u64, next: u64, none: u32, took: Duration) -> Duration {
     // An agent that cannot reach the datacenter may repeat its last response at once.
     let least = if next == index {
-        backoff::pause(RETRY_DELAY_RANGE.0, RETRY_DELAY_RANGE.1, none, 1.0)
+        backoff::delay(RETRY_DELAY_RANGE.0, RETRY_DELAY_RANGE.1, none, 1.0)
     } else {
         Duration::ZERO
     };
@@ -142,7 +142,7 @@ async fn follow(api: &Api, kinds: &str, mut index: u64, limit: i64) -> ApiError 
             }
             Err(error @ (ApiError::Unreachable { .. } | ApiError::Refused { code: 500.., .. })) => {
                 failures = failures.saturating_add(1);
-                let delay = backoff::pause(RETRY_DELAY_RANGE.0, RETRY_DELAY_RANGE.1, failures, 1.0);
+                let delay = backoff::delay(RETRY_DELAY_RANGE.0, RETRY_DELAY_RANGE.1, failures, 1.0);
                 eprintln!("{error}; retry in {} s", delay.as_secs());
                 tokio::time::sleep(delay).await;
             }

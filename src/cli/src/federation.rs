@@ -491,7 +491,10 @@ fn doctor(input: &Input) -> ExitCode {
             return fail("With -config-dir, gateway.peers are checked: leave out the datacenter");
         }
         let plan = Sources { paths: vec![dir.into()], partial: true, ..Sources::default() }.read();
-        return match plan.map_err(|e| e.to_string()).and_then(|plan| causeway_node::examine_peers(&plan).map_err(|e| e.to_string())) {
+        return match plan
+            .map_err(|e| e.to_string())
+            .and_then(|plan| causeway_node::examine_peers(&plan).map_err(|e| e.to_string()))
+        {
             Ok(found) => report(input, &json!(found)).unwrap_or_else(|error| fail(&error.to_string())),
             Err(error) => fail(&format!("Cannot check {dir}: {error}")),
         };

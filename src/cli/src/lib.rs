@@ -40,7 +40,7 @@ mod watch;
 
 use std::process::ExitCode;
 
-use causeway_config::options::nearest;
+use causeway_config::options::closest_match;
 
 use self::acl::{login, primary, templates, translate};
 use self::args::{Command, Input, UsageError, completion, print_out};
@@ -207,7 +207,7 @@ pub fn main(args: &[String]) -> ExitCode {
             eprint!("{text}");
             return ExitCode::FAILURE;
         }
-        let hint = nearest(first, COMMANDS.iter().map(|c| c.name))
+        let hint = closest_match(first, COMMANDS.iter().map(|c| c.name))
             .map(|c| format!("Unknown command {first:?}; did you mean {c:?}?\n\n"))
             .unwrap_or_default();
         eprint!("{hint}{}", args::overview(COMMANDS));
@@ -232,7 +232,7 @@ pub fn main(args: &[String]) -> ExitCode {
             ExitCode::SUCCESS
         }
         Err(UsageError::Unknown(name)) => {
-            let near = nearest(&name, command.flag_names().into_iter());
+            let near = closest_match(&name, command.flag_names().into_iter());
             let hint = near.map(|n| format!(" (did you mean -{n}?)")).unwrap_or_default();
             eprintln!(
                 "flag provided but not defined: -{}{hint}\n`causeway {} -help` lists the flags.",

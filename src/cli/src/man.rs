@@ -47,7 +47,7 @@ fn page(commands: &[&Command]) -> String {
     let mut page = format!(
         ".TH CAUSEWAY 1 \"\" \"Causeway {}\" \"Causeway\"\n.SH NAME\ncauseway \\- service discovery for many datacenters\n\
          .SH SYNOPSIS\n.B causeway\n.I command\n[options] [operands]\n.SH DESCRIPTION\n{INTRODUCTION}.SH COMMANDS\n",
-        version::OURS
+        version::CAUSEWAY
     );
     for command in commands {
         page.push_str(&section(command));

@@ -146,19 +146,19 @@ fn check_json(check: &CheckDefinition) -> Value {
         }
         CheckKind::Tcp { address, tls } => {
             f.put("TCP", address.as_str());
-            f.put("TCPUseTLS", tls.on);
+            f.put("TCPUseTLS", tls.enabled);
             f.tls(tls);
         }
         CheckKind::Udp { address } => f.put("UDP", address.as_str()),
         CheckKind::Grpc { address, tls } => {
             f.put("GRPC", address.as_str());
-            f.put("GRPCUseTLS", tls.on);
+            f.put("GRPCUseTLS", tls.enabled);
             f.tls(tls);
         }
         CheckKind::H2Ping { address, tls } => {
             f.put("H2PING", address.as_str());
             // The default is true.
-            f.0.insert("H2PingUseTLS".to_owned(), tls.on.into());
+            f.0.insert("H2PingUseTLS".to_owned(), tls.enabled.into());
             f.tls(tls);
         }
         CheckKind::OsService { unit } => f.put("OSService", unit.as_str()),

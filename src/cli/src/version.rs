@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use causeway_config::version::{OURS, SPOKEN};
+use causeway_config::version::{CAUSEWAY, CONSUL};
 use serde_json::json;
 
 use super::args::{Command, FORMAT, Input, Rest, pretty, print_out};
@@ -32,10 +32,10 @@ pub static COMMAND: Command = Command {
         let as_consul = std::path::Path::new(&name).file_stem().is_some_and(|s| s == "consul");
         if as_consul {
             print_out(&format!(
-                "Consul v{SPOKEN}\nProtocol 2 spoken by default, understands 2 to 3 (Causeway v{OURS}, speaking Consul's interfaces)\n"
+                "Consul v{CONSUL}\nProtocol 2 spoken by default, understands 2 to 3 (Causeway v{CAUSEWAY}, speaking Consul's interfaces)\n"
             ));
         } else {
-            print_out(&format!("Causeway v{OURS}\nSpeaks the interfaces of Consul v{SPOKEN}\n"));
+            print_out(&format!("Causeway v{CAUSEWAY}\nSpeaks the interfaces of Consul v{CONSUL}\n"));
         }
         ExitCode::SUCCESS
     },
@@ -44,5 +44,5 @@ pub static COMMAND: Command = Command {
 /// Consul's format, which scripts parse, with Causeway's version added.
 fn machine() -> String {
     let rpc = json!({"Default": 2, "Min": 2, "Max": 3});
-    pretty(&json!({"Version": SPOKEN, "Revision": "", "Prerelease": "", "RPC": rpc, "Causeway": OURS}), b"   ")
+    pretty(&json!({"Version": CONSUL, "Revision": "", "Prerelease": "", "RPC": rpc, "Causeway": CAUSEWAY}), b"   ")
 }

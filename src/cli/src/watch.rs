@@ -112,7 +112,7 @@ async fn follow(api: &Api, watch: &Watch, input: &Input, mut signals: Signals) -
         });
 
         let wait = match data {
-            Ok((index, data)) => match progress.answered(watch, index.max(1), data) {
+            Ok((index, data)) => match progress.on_response(watch, index.max(1), data) {
                 Some(data) if input.operands.is_empty() => {
                     print_out(&format!("{}\n", pretty(&data, b"    ")));
                     return ExitCode::SUCCESS;
@@ -129,7 +129,7 @@ async fn follow(api: &Api, watch: &Watch, input: &Input, mut signals: Signals) -
                 None => Duration::ZERO,
             },
             Err(error) => {
-                let wait = progress.failed();
+                let wait = progress.on_failure();
                 eprintln!("Watch errored: {error}; retry in {} s", wait.as_secs());
                 wait
             }

@@ -7,7 +7,7 @@ pub mod reference;
 pub mod table;
 pub mod value;
 
-pub use def::{Def, Kind, nearest};
+pub use def::{Def, Kind, closest_match};
 pub use load::{ConfigError, Format, Settings};
 pub use table::find_flag;
 
@@ -37,10 +37,10 @@ mod tests {
     fn keys_without_effect_say_why() {
         for def in table::ALL {
             match def.support {
-                Support::Moot | Support::Foreign => {
+                Support::NoEffect | Support::Unsupported => {
                     assert!(def.doc.len() >= 10, "{}: {:?} is no reason", def.key, def.doc)
                 }
-                Support::Used | Support::Reloaded => {}
+                Support::Used | Support::Reloadable => {}
             }
         }
     }

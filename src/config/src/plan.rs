@@ -29,7 +29,7 @@ use causeway_proto::config::{Entry, Imports};
 
 use self::address::Checker;
 pub use self::address::{expand, host_name};
-pub use self::advertise::moved;
+pub use self::advertise::changed_address;
 pub use self::agents::CertificateRequest;
 use self::definitions::Definitions;
 pub use self::dns::EncryptedDns;
@@ -78,8 +78,7 @@ pub struct Plan {
     /// Services and checks in the files.
     pub definitions: Definitions,
     /// Watches in the files.
-    // rename-later: watches
-    pub watching: WatchPlans,
+    pub watches: WatchPlans,
     /// Datacenter.
     pub datacenter: String,
     /// Datacenter that owns tokens, policies and config entries.
@@ -115,8 +114,7 @@ pub struct Plan {
     /// Address advertised to the datacenter.
     pub advertise: IpAddr,
     /// Whether [`Plan::advertise`] was detected, and must follow changes of the host's address.
-    // rename-later: is_address_detected
-    pub finds_address: bool,
+    pub is_address_detected: bool,
     /// Address advertised to other datacenters.
     pub advertise_wan: IpAddr,
     /// Additional tagged addresses, including configured ones such as `lan_ipv4`.
@@ -150,14 +148,11 @@ pub struct Plan {
     /// Whether HTTPS requires client certificates.
     pub verify_incoming_https: bool,
     /// Whether RPC may be unencrypted despite certificates: for a single server with HTTPS, if no option requires TLS for RPC.
-    // rename-later: rpc_may_be_plaintext
-    pub rpc_may_be_clear: bool,
+    pub rpc_may_be_plaintext: bool,
     /// The certificate that this agent requests from the servers.
-    // rename-later: certificate_request
-    pub asks: Option<CertificateRequest>,
+    pub certificate_request: Option<CertificateRequest>,
     /// Lifetime of the certificates that this server issues to agents.
-    // rename-later: agent_certificate_ttl
-    pub signs: Option<std::time::Duration>,
+    pub agent_certificate_ttl: Option<std::time::Duration>,
     /// Settings of the gateway; `None`: this process is none.
     pub gateway: Option<GatewayPlan>,
     /// Permissions of other datacenters.
@@ -165,8 +160,7 @@ pub struct Plan {
     /// Datacenters that may answer for names of this one; `None`: all.
     pub imports: Option<Imports>,
     /// Key prefixes replicated from other datacenters.
-    // rename-later: kv_replication
-    pub copies: Vec<Job>,
+    pub kv_replication: Vec<Job>,
     /// Tokens to create together with the first one.
     pub initial_tokens: Vec<InitialToken>,
     /// Whether SIGTERM makes the node leave.
@@ -177,13 +171,13 @@ pub struct Plan {
 
 /// Validates the settings and derives the rest. Writes nothing.
 pub fn plan(settings: &Settings) -> Result<Plan, ConfigError> {
-    let settings = &settings.spelled_anew();
+    let settings = &settings.with_legacy_keys_applied();
     let s = settings;
     let check = Checker(s);
-    let server = s.on(&t::SERVER) || s.on(&t::DEV_MODE);
+    let server = s.bool(&t::SERVER) || s.bool(&t::DEV_MODE);
     let Identity { datacenter, node_name, node_id, data_dir } = identity::identity(s)?;
     let (bootstrap, bootstrap_expect) = self::bootstrap(s, server)?;
-    s.bounded(&t::PERF_RAFT_MULTIPLIER, 1..=10)?;
+    s.integer_in(&t::PERF_RAFT_MULTIPLIER, 1..=10)?;
 
     let Network { bind, gossip_bind, advertise, finds_address, advertise_wan, tagged_addresses, rpc_port } =
         network::network(&check)?;
@@ -193,7 +187,7 @@ pub fn plan(settings: &Settings) -> Result<Plan, ConfigError> {
     let encryption = encryption::encryption(&check, server, (&datacenter, &domain), data_dir.as_ref(), &mut warned)?;
 
     let primary_datacenter = s
-        .some_text(&t::PRIMARY_DATACENTER)
+        .optional_string(&t::PRIMARY_DATACENTER)
         .map(|dc| causeway_proto::name::own_datacenter(&dc).map_err(|e| s.error(&t::PRIMARY_DATACENTER, e)))
         .transpose()?;
     exports::servers_only(s, server)?;
@@ -218,11 +212,11 @@ pub fn plan(settings: &Settings) -> Result<Plan, ConfigError> {
         config_entries,
         exports: exports::exports(s, &datacenter)?,
         imports: exports::imports(s, &datacenter)?,
-        copies: exports::kv_replication(s, &datacenter)?,
+        kv_replication: exports::kv_replication(s, &datacenter)?,
         initial_tokens: tokens::initial(s)?,
         definitions,
-        watching: self::watches::read(s)?,
-        host_node_id: !s.on(&t::DISABLE_HOST_NODE_ID),
+        watches: self::watches::read(s)?,
+        host_node_id: !s.bool(&t::DISABLE_HOST_NODE_ID),
         node_meta: s.map(&t::NODE_META),
         locality: definitions::node_locality(s),
         server,
@@ -230,12 +224,12 @@ pub fn plan(settings: &Settings) -> Result<Plan, ConfigError> {
         bootstrap_expect,
         alt_domain: self::domain(s, &t::ALT_DOMAIN)?,
         domain,
-        asks: encryption.certificate_request,
-        signs: encryption.agent_certificate_ttl,
+        certificate_request: encryption.certificate_request,
+        agent_certificate_ttl: encryption.agent_certificate_ttl,
         bind,
         gossip_bind,
         advertise,
-        finds_address,
+        is_address_detected: finds_address,
         advertise_wan,
         tagged_addresses,
         unix: unix(s)?,
@@ -248,14 +242,14 @@ pub fn plan(settings: &Settings) -> Result<Plan, ConfigError> {
         gossip_keys: gossip::keys(s)?,
         gossip: gossip::timing(s)?,
         https_tls: encryption.https_tls,
-        rpc_may_be_clear: encryption.rpc_may_be_clear,
+        rpc_may_be_plaintext: encryption.rpc_may_be_clear,
         authorities: encryption.authorities,
         verify_incoming_rpc: encryption.verify_incoming_rpc,
         verify_incoming_https: encryption.verify_incoming_https,
         gateway: gateway::plan(s, advertise_wan, encryption.tls.as_ref())?,
         tls: encryption.tls,
-        leave_on_terminate: s.some_on(&t::LEAVE_ON_TERMINATE).unwrap_or(!server),
-        leave_on_interrupt: !s.some_on(&t::SKIP_LEAVE_ON_INTERRUPT).unwrap_or(server),
+        leave_on_terminate: s.optional_bool(&t::LEAVE_ON_TERMINATE).unwrap_or(!server),
+        leave_on_interrupt: !s.optional_bool(&t::SKIP_LEAVE_ON_INTERRUPT).unwrap_or(server),
         datacenter,
         node_name,
         node_id,
@@ -266,40 +260,44 @@ pub fn plan(settings: &Settings) -> Result<Plan, ConfigError> {
 
 /// Whether the server elects itself, and the number of servers for the first election.
 fn bootstrap(s: &Settings, server: bool) -> Result<(bool, usize), ConfigError> {
-    let expect = usize::try_from(s.bounded(&t::BOOTSTRAP_EXPECT, 0..=99)?).unwrap_or(0);
+    let expect = usize::try_from(s.integer_in(&t::BOOTSTRAP_EXPECT, 0..=99)?).unwrap_or(0);
     if expect > 0 && !server {
         return Err(s.error(&t::BOOTSTRAP_EXPECT, "needs \"server\": true"));
     }
-    if expect > 0 && s.on(&t::BOOTSTRAP) {
+    if expect > 0 && s.bool(&t::BOOTSTRAP) {
         return Err(s.error(&t::BOOTSTRAP_EXPECT, "and \"bootstrap\" exclude each other: keep bootstrap_expect"));
     }
-    Ok((s.on(&t::BOOTSTRAP) && server || s.on(&t::DEV_MODE), expect))
+    Ok((s.bool(&t::BOOTSTRAP) && server || s.bool(&t::DEV_MODE), expect))
 }
 
 /// Warns of `bootstrap` without a server. Consul refuses it, but release 0.1.0 did not, and files that it read must go on working.
 fn bootstrap_warning(s: &Settings, server: bool) -> Option<String> {
     let text = "has no effect without \"server\": true";
-    (s.on(&t::BOOTSTRAP) && !server).then(|| s.error(&t::BOOTSTRAP, text).to_string())
+    (s.bool(&t::BOOTSTRAP) && !server).then(|| s.error(&t::BOOTSTRAP, text).to_string())
 }
 
 /// Warns if any client of the HTTP API can run commands.
 fn script_checks_warning(s: &Settings) -> Option<String> {
-    let open = !s.on(&t::ACL_ENABLED) && s.list(&t::HTTP_ALLOW_WRITE_FROM).is_empty();
+    let open = !s.bool(&t::ACL_ENABLED) && s.list(&t::HTTP_ALLOW_WRITE_FROM).is_empty();
     let text = "without access control and without \"http_config.allow_write_http_from\" lets any client of the HTTP API run commands on this machine; use \"enable_local_script_checks\", which is for files alone";
-    (s.on(&t::ENABLE_SCRIPT_CHECKS) && open && s.some_text(&t::LEGACY_ACL_DATACENTER).is_none())
+    (s.bool(&t::ENABLE_SCRIPT_CHECKS) && open && s.optional_string(&t::LEGACY_ACL_DATACENTER).is_none())
         .then(|| s.error(&t::ENABLE_SCRIPT_CHECKS, text).to_string())
 }
 
 fn unix(s: &Settings) -> Result<UnixPlan, ConfigError> {
-    let mode = s.some_text(&t::UNIX_SOCKETS_MODE).map(|text| {
+    let mode = s.optional_string(&t::UNIX_SOCKETS_MODE).map(|text| {
         let mode = u32::from_str_radix(&text, 8).ok().filter(|mode| *mode <= 0o7777);
         mode.ok_or_else(|| s.error(&t::UNIX_SOCKETS_MODE, format!("is {text:?}; write it in octal, as \"0770\"")))
     });
-    Ok(UnixPlan { user: s.text(&t::UNIX_SOCKETS_USER), group: s.text(&t::UNIX_SOCKETS_GROUP), mode: mode.transpose()? })
+    Ok(UnixPlan {
+        user: s.string(&t::UNIX_SOCKETS_USER),
+        group: s.string(&t::UNIX_SOCKETS_GROUP),
+        mode: mode.transpose()?,
+    })
 }
 
 fn domain(s: &Settings, def: &Def) -> Result<Option<String>, ConfigError> {
-    let Some(text) = s.some_text(def) else { return Ok(None) };
+    let Some(text) = s.optional_string(def) else { return Ok(None) };
     let name = text.trim_matches('.').to_ascii_lowercase();
     if !causeway_proto::name::is_dns(&name) {
         return Err(s.error(def, format!("is {text:?}, which is no domain name")));

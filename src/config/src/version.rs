@@ -3,11 +3,9 @@
 use causeway_util::time;
 
 /// The version of Causeway.
-// rename-later: CAUSEWAY
-pub const OURS: &str = env!("CARGO_PKG_VERSION");
+pub const CAUSEWAY: &str = env!("CARGO_PKG_VERSION");
 /// The version of Consul whose interfaces Causeway implements.
-// rename-later: CONSUL
-pub const SPOKEN: &str = "1.8.7";
+pub const CONSUL: &str = "1.8.7";
 
 /// Build date (RFC 3339): `SOURCE_DATE_EPOCH`, as for reproducible builds; otherwise a second after the epoch, as Consul writes an
 /// unknown date.

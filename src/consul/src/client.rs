@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use causeway_proto::meta::{ResponseMeta, Consistency, Meta, neighbour};
+use causeway_proto::meta::{Consistency, Meta, ResponseMeta, direct_caller};
 use causeway_proto::rejection::Reason;
 use causeway_util::percent::encode as escape;
 use causeway_util::quota::{QuotaGuard, RequestBytes};
@@ -136,7 +136,7 @@ impl Consul {
         }
         uri.push_str(&query.0);
 
-        let from = neighbour(meta.from.as_deref().unwrap_or_default());
+        let from = direct_caller(meta.from.as_deref().unwrap_or_default());
         let (head, body, reserved) = self.exchange(http::Request::get(uri), Bytes::new(), timeout, from).await?;
 
         let number = |name: &str| head.headers.get(name).and_then(|v| v.to_str().ok()?.parse().ok()).unwrap_or(0);
@@ -265,7 +265,7 @@ mod tests {
     fn refusals_lose_the_prefixes_of_forwarding() {
         let body = b"rpc error making call: rpc error making call: Permission denied\n";
         let refusal = refusal(StatusCode::FORBIDDEN, body);
-        assert_eq!((Reason::of(&refusal), refusal.message()), (Reason::Denied, "Permission denied"));
+        assert_eq!((Reason::from_status(&refusal), refusal.message()), (Reason::Denied, "Permission denied"));
     }
 
     #[test]

@@ -19,7 +19,7 @@ use causeway_proto::catalog::catalog_server::CatalogServer;
 use causeway_proto::channel::{Channel, Request};
 use causeway_proto::health::health_server::HealthServer;
 use causeway_proto::kv::kv_server::KvServer;
-use causeway_proto::meta::{Meta, neighbour};
+use causeway_proto::meta::{Meta, direct_caller};
 use causeway_proto::query::queries_server::QueriesServer;
 use causeway_proto::rejection::{Reason, limit_reached};
 use causeway_proto::services::Services;
@@ -95,8 +95,8 @@ pub fn channel(consul: Consul, guard: impl FnOnce(Channel) -> Channel) -> Channe
         let answered = answered.clone();
         let consul = Arc::clone(&consul);
         let from = Meta::read(request.headers()).from.unwrap_or_default();
-        let from = neighbour(&from).to_owned();
-        let slot = calls.take(from.clone(), 1, MAX_CALLS_PER_DATACENTER, MAX_CALLS);
+        let from = direct_caller(&from).to_owned();
+        let slot = calls.try_reserve(from.clone(), 1, MAX_CALLS_PER_DATACENTER, MAX_CALLS);
 
         async move {
             if !is_answered {
@@ -264,7 +264,7 @@ mod tests {
             guards.push(follow("dc2").await.unwrap());
         }
         let refused = follow("dc2").await.unwrap_err();
-        assert_eq!(Reason::of(&refused), Reason::Overloaded);
+        assert_eq!(Reason::from_status(&refused), Reason::Overloaded);
         assert!(refused.message().starts_with("dc2 has reached the limit \"consul\""), "{refused}");
         assert!(follow("dc3").await.is_ok() && follow("dc2,dc3").await.is_ok(), "it is the neighbour that counts");
         guards.pop();

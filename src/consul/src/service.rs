@@ -17,7 +17,7 @@ use causeway_proto::health::{
 };
 use causeway_proto::journal::{ChangesReply, ChangesRequest};
 use causeway_proto::kv::kv_server::Kv;
-use causeway_proto::meta::{ResponseMeta, Meta};
+use causeway_proto::meta::{Meta, ResponseMeta};
 use causeway_proto::query::queries_server::Queries;
 use causeway_proto::rejection::Reason;
 use causeway_proto::status::status_server::Status as StatusMethods;

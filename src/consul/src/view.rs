@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use causeway_api::documents::catalog as documents;
 use causeway_proto::catalog::ServiceHealth;
-use causeway_proto::meta::{ResponseMeta, Consistency, Meta};
+use causeway_proto::meta::{Consistency, Meta, ResponseMeta};
 use causeway_proto::rejection::Reason;
 use causeway_proto::view::view_event::Change;
 use causeway_proto::view::{

@@ -42,12 +42,12 @@ impl AgentTokens {
             (TokenKind::Recovery, &t::ACL_TOKENS_AGENT_RECOVERY),
             (TokenKind::Replication, &t::ACL_TOKENS_REPLICATION),
             (TokenKind::Dns, &t::ACL_TOKENS_DNS),
-            (TokenKind::Files, &t::ACL_TOKENS_CONFIG_FILE_SERVICE_REGISTRATION),
+            (TokenKind::ConfigFiles, &t::ACL_TOKENS_CONFIG_FILE_SERVICE_REGISTRATION),
         ];
 
         let mut files = BTreeMap::new();
         for (kind, def) in sources {
-            let Some(secret) = s.some_text(def) else { continue };
+            let Some(secret) = s.optional_string(def) else { continue };
             if secret.bytes().any(|b| !(0x21..0x7f).contains(&b)) {
                 return Err(s.error(def, "holds characters that a token cannot have"));
             }
@@ -65,14 +65,14 @@ impl AgentTokens {
         }
 
         let initial_management = [&t::ACL_TOKENS_INITIAL_MANAGEMENT, &t::ACL_TOKENS_MASTER];
-        let initial_management = initial_management.into_iter().find_map(|def| s.some_text(def));
+        let initial_management = initial_management.into_iter().find_map(|def| s.optional_string(def));
         Ok(Self { files, persisted, initial_management })
     }
 
     /// Applies all tokens, and returns those that changed.
     fn set(&self, tokens: &Tokens) -> Vec<TokenKind> {
         let set = |kind: &TokenKind| match self.persisted.get(kind) {
-            Some(secret) => tokens.tell(*kind, secret),
+            Some(secret) => tokens.set_from_http(*kind, secret),
             None => tokens.set(*kind, self.files.get(kind).map_or("", String::as_str)),
         };
         TokenKind::ALL.into_iter().filter(set).collect()
@@ -81,12 +81,12 @@ impl AgentTokens {
 
 /// The default policy, and the policy while no server is reachable.
 fn policies(s: &Settings) -> Result<(DefaultPolicy, agent::DownPolicy), ConfigError> {
-    let default = match s.text_or_default(&t::ACL_DEFAULT_POLICY).as_str() {
+    let default = match s.string_or_default(&t::ACL_DEFAULT_POLICY).as_str() {
         "allow" => DefaultPolicy::Allow,
         "deny" => DefaultPolicy::Deny,
         other => return Err(s.error(&t::ACL_DEFAULT_POLICY, format!("is {other:?}; it must be allow or deny"))),
     };
-    let down = match s.text_or_default(&t::ACL_DOWN_POLICY).as_str() {
+    let down = match s.string_or_default(&t::ACL_DOWN_POLICY).as_str() {
         // With each of these unknown tokens are refused.
         "allow" | "extend-cache" | "async-cache" => agent::DownPolicy::Extend,
         "deny" => agent::DownPolicy::Deny,
@@ -123,32 +123,30 @@ impl Acl {
         let s = &plan.settings;
         let (default, down) = policies(s)?;
         let tokens = Tokens::default();
-        let persists = s.on(&t::ACL_ENABLE_TOKEN_PERSISTENCE);
+        let persists = s.bool(&t::ACL_ENABLE_TOKEN_PERSISTENCE);
         let file = plan.data_dir.as_ref().filter(|_| persists).map(|dir| dir.join(TOKENS_FILE));
         let staged = AgentTokens::of(plan, file.as_deref())?;
         staged.set(&tokens);
         let initial_management = server::InitialManagement::default();
         initial_management.set(staged.initial_management);
-        Ok(Self { enabled: s.on(&t::ACL_ENABLED), default, down, tokens, initial_management, file })
+        Ok(Self { enabled: s.bool(&t::ACL_ENABLED), default, down, tokens, initial_management, file })
     }
 
     /// Settings that a gateway passes to joining datacenters.
     pub(super) fn access(&self, plan: &Plan) -> Option<causeway_gateway::Access> {
         self.enabled.then(|| causeway_gateway::Access {
             primary: plan.primary_datacenter.clone().unwrap_or_else(|| plan.datacenter.clone()),
-            default_policy: plan.settings.text_or_default(&t::ACL_DEFAULT_POLICY),
+            default_policy: plan.settings.string_or_default(&t::ACL_DEFAULT_POLICY),
         })
     }
 
     /// Tokens of a reloaded plan. Changes nothing.
-    // rename-later: stage
-    pub(super) fn wanted(&self, plan: &Plan) -> Result<AgentTokens, ConfigError> {
+    pub(super) fn stage(&self, plan: &Plan) -> Result<AgentTokens, ConfigError> {
         AgentTokens::of(plan, self.file.as_deref())
     }
 
     /// Applies the tokens of a reload. As in Consul, this drops tokens that were set over HTTP without being persisted.
-    // rename-later: commit
-    pub(super) fn adopt(&self, staged: &AgentTokens, views: &Views, sync: &AntiEntropy) {
+    pub(super) fn commit(&self, staged: &AgentTokens, views: &Views, sync: &AntiEntropy) {
         self.initial_management.set(staged.initial_management.clone());
         let changed = staged.set(&self.tokens);
         // Views continue if their token is the same.
@@ -172,7 +170,7 @@ impl Acl {
                 agent::DownPolicy::Deny => server::DownPolicy::Deny,
             },
             ttl: s.duration(&t::ACL_TOKEN_TTL),
-            key_list: s.on(&t::ACL_ENABLE_KEY_LIST_POLICY),
+            key_list: s.bool(&t::ACL_ENABLE_KEY_LIST_POLICY),
             initial_management: self.initial_management.clone(),
             initial_tokens: plan.initial_tokens.clone(),
             reset_file: plan.data_dir.as_ref().map(|dir| dir.join(BOOTSTRAP_RESET_FILE)),
@@ -258,7 +256,9 @@ fn load_tokens(file: &Path) -> Result<Vec<(TokenKind, String)>, TokenFileError> 
 
 /// Persists the tokens that were set over HTTP.
 fn save_tokens(tokens: &Tokens, file: &Path) -> std::io::Result<()> {
-    let all = TokenKind::ALL.into_iter().filter_map(|kind| Some((kind.names()[0], tokens.told(kind)?.to_string())));
+    let all = TokenKind::ALL
+        .into_iter()
+        .filter_map(|kind| Some((kind.names()[0], tokens.get_if_set_over_http(kind)?.to_string())));
     let text = serde_json::to_string(&all.collect::<BTreeMap<_, _>>()).map_err(std::io::Error::other)?;
     files::replace(file, text, files::PRIVATE)
 }
@@ -275,7 +275,7 @@ mod tests {
         let file = dir.join(TOKENS_FILE);
         assert_eq!(load_tokens(&file).unwrap(), Vec::new());
         let tokens = Tokens::default();
-        tokens.tell(TokenKind::Agent, "secret");
+        tokens.set_from_http(TokenKind::Agent, "secret");
         tokens.set(TokenKind::Default, "of a file");
         save_tokens(&tokens, &file).unwrap();
         save_tokens(&tokens, &file).unwrap();

@@ -28,7 +28,7 @@ pub async fn follow(
     let mut advertised = plan.advertise;
     while stop.run_until_cancelled(tokio::time::sleep(ADDRESS_POLL_INTERVAL)).await.is_some() {
         let bind = plan.bind;
-        let detect = move || plan::moved(advertised, bind);
+        let detect = move || plan::changed_address(advertised, bind);
         let Ok(Some(new)) = tokio::task::spawn_blocking(detect).await else { continue };
         tracing::warn!(before = %advertised, now = %new, "advertise address changed");
         if let Some(gateway) = &gateway {

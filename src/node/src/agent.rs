@@ -11,7 +11,7 @@ use causeway_agent::registry::{Policy, Registry, Secret, Source};
 use causeway_agent::servers::Servers;
 use causeway_agent::sync::{self, AntiEntropy, NodeInfo, PauseGuard, VERSION_META};
 use causeway_agent::tunnel::callers::CallerRules;
-use causeway_agent::tunnel::{AdmissionParts, Parts as TunnelParts, Tunnel, Services, TunnelServerParts, admitting};
+use causeway_agent::tunnel::{AdmissionParts, Tunnel, TunnelParts, TunnelServer, TunnelServerParts, admitting};
 use causeway_agent::views::{self, Views};
 use causeway_config::options::{ConfigError, table as t};
 use causeway_config::plan::Plan;
@@ -50,7 +50,7 @@ pub(super) struct Agent {
     /// Connections from this datacenter to services of others.
     pub(super) tunnel: Tunnel,
     /// Connections from other datacenters to services of this one.
-    pub(super) services: Services,
+    pub(super) services: TunnelServer,
     /// Admits connections of this datacenter to the gateway of this process; `None`: there is no gateway.
     pub(super) tunnel_admission: Option<Channel>,
     /// `None`: DNS is off.
@@ -74,12 +74,12 @@ pub(super) async fn start(
     let as_agent = acl.with_token(local_channel.clone(), Tokens::agent);
 
     let policy = Policy {
-        enable_script_checks: plan.settings.on(&t::ENABLE_SCRIPT_CHECKS),
-        enable_local_script_checks: plan.settings.on(&t::ENABLE_LOCAL_SCRIPT_CHECKS),
+        enable_script_checks: plan.settings.bool(&t::ENABLE_SCRIPT_CHECKS),
+        enable_local_script_checks: plan.settings.bool(&t::ENABLE_LOCAL_SCRIPT_CHECKS),
         output_max_size: super::checks::output_max_size(plan)?,
     };
     let registry = Registry::open(plan.data_dir.clone(), &plan.node_name, policy)?;
-    registry.set_discard_output(plan.settings.on(&t::DISCARD_CHECK_OUTPUT));
+    registry.set_discard_output(plan.settings.bool(&t::DISCARD_CHECK_OUTPUT));
 
     let events =
         Events::start(Arc::new(gossip.clone()), events, plan.node_name.clone(), registry.clone(), stop.clone());
@@ -94,7 +94,7 @@ pub(super) async fn start(
     let sync = AntiEntropy::start(local_channel.clone(), registry.clone(), node.clone(), sync_settings, stop.clone());
     let read_only = shared.consul.is_some().then(|| sync.pause());
     if read_only.is_none() {
-        shared.tasks.spawn(coordinates::tell(
+        shared.tasks.spawn(coordinates::send_updates(
             as_agent,
             gossip.clone(),
             plan.node_name.clone(),
@@ -110,9 +110,9 @@ pub(super) async fn start(
     }
 
     let paused = sync.pause();
-    define(&registry, &plan.definitions).await.map_err(|e| ConfigError::new("configuration", e))?;
+    register_definitions(&registry, &plan.definitions).await.map_err(|e| ConfigError::new("configuration", e))?;
     let checks_settings = checks::Settings {
-        channel: Some(acl.with_token(local_channel.clone(), |tokens| tokens.of(TokenKind::Default))),
+        channel: Some(acl.with_token(local_channel.clone(), |tokens| tokens.get(TokenKind::Default))),
         ca_files: plan.authorities.clone(),
         agent_tls: super::checks::agent_tls(plan, shared.materials.rpc.as_ref().map(|m| m.files())),
         output_max_size: policy.output_max_size,
@@ -159,8 +159,8 @@ pub(super) async fn start(
         members: gossip.members(),
         registered: tunnel::registered(&registry),
     };
-    let services = Services::start(parts, stop.clone());
-    services.offer_flows(
+    let services = TunnelServer::start(parts, stop.clone());
+    services.register_with_gateways(
         tunnel::local_services(&registry, gateway.is_some()),
         tunnel::other_gateways(gossip.members(), shared.dialer.clone(), &plan.node_name, &plan.datacenter),
     );
@@ -199,7 +199,7 @@ pub(super) async fn start(
             let sources = causeway_dns::Sources {
                 views: views.clone(),
                 failover: Some(failover.clone()),
-                reach: Some(tunnel.clone()),
+                tunnel: Some(tunnel.clone()),
                 material: shared.materials.dns.clone(),
             };
             Some(Dns::start(settings.dns, sources, stop.clone())?)
@@ -228,8 +228,7 @@ pub(super) async fn start(
 }
 
 /// Registers the services and checks in the configuration files, and removes those that are no longer there.
-// rename-later: register_definitions
-pub(super) async fn define(registry: &Registry, definitions: &Definitions) -> Result<(), String> {
+pub(super) async fn register_definitions(registry: &Registry, definitions: &Definitions) -> Result<(), String> {
     let mut service_ids = Vec::new();
     let mut check_ids = Vec::new();
     for service in &definitions.services {
@@ -259,7 +258,7 @@ pub(super) fn node(plan: &Plan, node_id: &str) -> NodeInfo {
     }
     let mut meta = plan.node_meta.clone();
     meta.entry("consul-network-segment".to_owned()).or_default();
-    meta.insert(VERSION_META.to_owned(), version::SPOKEN.to_owned());
+    meta.insert(VERSION_META.to_owned(), version::CONSUL.to_owned());
     NodeInfo {
         id: node_id.to_owned(),
         name: plan.node_name.clone(),
@@ -274,7 +273,7 @@ pub(super) fn node(plan: &Plan, node_id: &str) -> NodeInfo {
 /// How often this node sends its network coordinate.
 pub(super) fn coordinate_pace(plan: &Plan) -> Result<coordinates::Pace, ConfigError> {
     let s = &plan.settings;
-    let text = s.text(&t::SYNC_COORDINATE_RATE_TARGET);
+    let text = s.string(&t::SYNC_COORDINATE_RATE_TARGET);
     let bad = || s.error(&t::SYNC_COORDINATE_RATE_TARGET, format!("is {text:?}; write a number above 0, as 64"));
     let rate_target = text.parse::<f64>().ok().filter(|rate| rate.is_finite() && *rate > 0.0).ok_or_else(bad)?;
     Ok(coordinates::Pace { rate_target, interval_min: s.duration(&t::SYNC_COORDINATE_INTERVAL_MIN) })

@@ -11,7 +11,7 @@ use std::time::{Duration, SystemTime};
 
 use causeway_agent::servers::Servers;
 use causeway_agent::sync::AntiEntropy;
-use causeway_certs::agents::{AgentRoots, renewal};
+use causeway_certs::agents::{AgentRoots, renewal_time};
 use causeway_certs::authority::IssueError;
 use causeway_certs::material::{LoadError, Material};
 use causeway_certs::requests::KeyRequest;
@@ -68,7 +68,7 @@ enum RequestError {
 pub(super) fn start(shared: &Shared, agent: &Agent, servers: &Servers, gossip: &Gossip) {
     let plan = &shared.plan;
     let materials = &shared.materials;
-    let (Some(request), Some(rpc)) = (&plan.asks, &materials.rpc) else { return };
+    let (Some(request), Some(rpc)) = (&plan.certificate_request, &materials.rpc) else { return };
 
     let checks_tls = agent.checks_tls.clone();
     let of_plan = plan.clone();
@@ -153,7 +153,7 @@ impl CertificateRenewer {
                         last_error = reason;
                     }
                     failures = failures.saturating_add(1);
-                    tokio::time::sleep(backoff::pause(INITIAL_RETRY_DELAY, MAX_RETRY_DELAY, failures, rand::random()))
+                    tokio::time::sleep(backoff::delay(INITIAL_RETRY_DELAY, MAX_RETRY_DELAY, failures, rand::random()))
                         .await;
                 }
             }
@@ -163,14 +163,14 @@ impl CertificateRenewer {
     /// Time until the certificate must be renewed; zero without one.
     fn time_until_renewal(&self) -> Duration {
         let Some(rpc) = self.materials.first().filter(|m| m.has_certificate()) else { return Duration::ZERO };
-        renewal(rpc.not_before(), rpc.not_after()).duration_since(SystemTime::now()).unwrap_or_default()
+        renewal_time(rpc.not_before(), rpc.not_after()).duration_since(SystemTime::now()).unwrap_or_default()
     }
 
     /// Whether all servers refuse the certificate: their authority may have been replaced after a loss of all data.
     async fn is_refused(&self) -> bool {
         let mut status = StatusClient::new(self.servers.channel());
         let response = timeout(REQUEST_TIMEOUT, status.leader(LeaderRequest {})).await;
-        matches!(response, Ok(Err(status)) if Reason::of(&status) == Reason::Unreachable)
+        matches!(response, Ok(Err(status)) if Reason::from_status(&status) == Reason::Unreachable)
     }
 
     /// Requests a certificate from the servers, and puts it into use.
@@ -196,7 +196,7 @@ impl CertificateRenewer {
         for material in &self.materials {
             let staged = material.stage(issued(material.files(), &self.request))?;
             staged.require(Role::Agent, &self.datacenter)?;
-            material.adopt(staged);
+            material.commit(staged);
         }
         tracing::info!(file = %self.request.file.display(), "received a certificate from the servers");
         (self.renewed)();
@@ -268,7 +268,7 @@ let reason = error.to_string();
                         last_error = reason;
                     }
                     failures = failures.saturating_add(1);
-                    tokio::time::sleep(backoff::pause(INITIAL_RETRY_DELAY, MAX_RETRY_DELAY, failures, rand::random())).await;
+                    tokio::time::sleep(backoff::delay(INITIAL_RETRY_DELAY, MAX_RETRY_DELAY, failures, rand::random())).await;
                 }
             }
         }

@@ -7,7 +7,7 @@ use causeway_proto::access::NOT_FOUND;
 use causeway_proto::body_token::BodyToken;
 use causeway_proto::channel::{Channel, Request, TransportError};
 use causeway_proto::meta::{Meta, TOKEN};
-use causeway_proto::method::SITES;
+use causeway_proto::method::LIST_DATACENTERS;
 use causeway_proto::rejection::Reason;
 use http_body_util::{BodyExt as _, Full};
 use tonic::Status;
@@ -43,7 +43,8 @@ pub(super) fn route_via_gateway(gateway: Channel, servers: Channel, own: &str) -
     let own: Arc<str> = own.into();
     Channel::from_fn(move |request: Request| {
         let is_remote = Meta::read(request.headers()).datacenter.is_some_and(|dc| !dc.eq_ignore_ascii_case(&own));
-        let channel = if is_remote || request.uri().path() == SITES { gateway.clone() } else { servers.clone() };
+        let channel =
+            if is_remote || request.uri().path() == LIST_DATACENTERS { gateway.clone() } else { servers.clone() };
         async move { channel.call(request).await }
     })
 }

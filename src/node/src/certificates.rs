@@ -18,7 +18,9 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Adds the certificate that the servers issued to these files, if there is a valid one.
 pub(super) fn files(plan: &Plan, files: &Files) -> Files {
-    let Some(request) = plan.asks.as_ref().filter(|_| files.cert.is_none()) else { return files.clone() };
+    let Some(request) = plan.certificate_request.as_ref().filter(|_| files.cert.is_none()) else {
+        return files.clone();
+    };
     let with = issued(files.clone(), request);
     let agent = |m: Arc<Material>| m.require(Role::Agent, &plan.datacenter).is_ok();
     if Material::for_agent(with.clone(), &plan.domain).is_ok_and(agent) { with } else { files.clone() }
@@ -26,7 +28,7 @@ pub(super) fn files(plan: &Plan, files: &Files) -> Files {
 
 /// Loads these files, which need no certificate if the servers issue it.
 pub(super) fn load(plan: &Plan, of: &Files) -> Result<Arc<Material>, LoadError> {
-    match plan.asks.is_some() && of.cert.is_none() {
+    match plan.certificate_request.is_some() && of.cert.is_none() {
         true => Material::for_agent(files(plan, of), &plan.domain),
         false => Material::load(of.clone(), &plan.domain),
     }
@@ -34,9 +36,8 @@ pub(super) fn load(plan: &Plan, of: &Files) -> Result<Arc<Material>, LoadError> 
 
 /// Disables TLS for RPC if the certificate is only for HTTPS: it names no server, and no setting requires TLS for RPC. Consul does the
 /// same. Returns a warning.
-// rename-later: disable_rpc_tls_if_https_only
-pub(super) fn spare_rpc(plan: &mut Plan) -> Option<String> {
-    let files = plan.tls.as_ref().filter(|_| plan.rpc_may_be_clear && plan.gateway.is_none())?;
+pub(super) fn disable_rpc_tls_if_https_only(plan: &mut Plan) -> Option<String> {
+    let files = plan.tls.as_ref().filter(|_| plan.rpc_may_be_plaintext && plan.gateway.is_none())?;
     let unfit = load(plan, files).ok()?.require(Role::Server, &plan.datacenter).err()?;
     plan.tls = None;
     Some(format!("{unfit}; until then it serves HTTPS alone, and RPC is in clear"))
@@ -75,7 +76,7 @@ impl Materials {
         }
 
         for material in [&all.rpc, &all.https, &all.gateway].into_iter().flatten() {
-            material.serve_in(&plan.datacenter);
+            material.set_datacenter(&plan.datacenter);
         }
         if let Some(refused) = all.rpc.as_ref().and_then(|own| own.refused_in(&plan.datacenter)) {
             warnings.push(format!("cert_file: the servers of this datacenter refuse this agent: {refused}"));
@@ -118,8 +119,7 @@ impl Materials {
     }
 
     /// Changed keys that switch TLS on or off, which requires a restart, as in Consul.
-    // rename-later: toggled_keys
-    pub(super) fn switched(&self, plan: &Plan) -> impl Iterator<Item = &'static str> {
+    pub(super) fn toggled_keys(&self, plan: &Plan) -> impl Iterator<Item = &'static str> {
         let rpc = (self.rpc.is_some() != plan.tls.is_some()).then_some(t::CA_FILE.key);
         rpc.into_iter().chain((self.https.is_some() != plan.https_tls.is_some()).then_some(t::PORTS_HTTPS.key))
     }
@@ -145,7 +145,7 @@ impl TlsRules {
 
     /// Settings of HTTPS in a plan.
     pub(super) fn https(plan: &Plan) -> Result<Option<(bool, Https)>, LoadError> {
-        let settled = plan.https_tls.as_ref().map(|https| https.rules.settle()).transpose()?;
+        let settled = plan.https_tls.as_ref().map(|https| https.rules.validate()).transpose()?;
         Ok(settled.map(|rules| (plan.verify_incoming_https, rules)))
     }
 

@@ -54,7 +54,7 @@ fn definitions(plan: &Plan) -> Result<Option<String>, ConfigError> {
     let policy = Policy { enable_local_script_checks: true, ..Policy::default() };
     registry::check_definitions(&plan.node_name, policy, &defined.services, &defined.checks)
         .map_err(|e| ConfigError::new("configuration", e.to_string()))?;
-    let off = defined.scripts && !s.on(&t::ENABLE_SCRIPT_CHECKS) && !s.on(&t::ENABLE_LOCAL_SCRIPT_CHECKS);
+    let off = defined.scripts && !s.bool(&t::ENABLE_SCRIPT_CHECKS) && !s.bool(&t::ENABLE_LOCAL_SCRIPT_CHECKS);
     let text = "a check runs a command, and no agent starts with it unless \"enable_local_script_checks\" is true";
     Ok(off.then(|| text.to_owned()))
 }
@@ -62,7 +62,7 @@ fn definitions(plan: &Plan) -> Result<Option<String>, ConfigError> {
 /// Checks files, users and groups in the configuration on this machine, for `validate`; an agent does so at startup. Missing ones are
 /// warnings.
 pub fn check_machine(plan: &mut Plan) -> Result<Vec<String>, ConfigError> {
-    let spared = super::certificates::spare_rpc(plan);
+    let spared = super::certificates::disable_rpc_tls_if_https_only(plan);
     let rpc = plan.tls.as_ref().map(|files| (files, plan.server.then_some(Role::Server)));
     let https = plan.https_tls.as_ref().map(|https| (&https.files, None));
     let dns = plan.encrypted_dns.as_ref().map(|dns| (&dns.files, None));
@@ -95,7 +95,7 @@ pub fn check_machine(plan: &mut Plan) -> Result<Vec<String>, ConfigError> {
         if gateway.tls.ca.iter().all(|file| file.exists()) {
             super::gateway::authority(gateway)?;
         }
-        warnings.extend(super::gateway::without_key(gateway));
+        warnings.extend(super::gateway::missing_key_warning(gateway));
     }
     if plan.http.iter().any(|listen| matches!(listen, Listen::Unix(_)))
         && let Err(error) = http::unix::owner(&plan.unix)

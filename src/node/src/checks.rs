@@ -9,14 +9,14 @@ use causeway_config::plan::Plan;
 
 /// Maximum size of a check's stored output, in bytes.
 pub fn output_max_size(plan: &Plan) -> Result<usize, ConfigError> {
-    let max = plan.settings.bounded(&t::CHECK_OUTPUT_MAX_SIZE, 1..=i64::from(i32::MAX))?;
+    let max = plan.settings.integer_in(&t::CHECK_OUTPUT_MAX_SIZE, 1..=i64::from(i32::MAX))?;
     Ok(usize::try_from(max).unwrap_or_default())
 }
 
 /// Certificate that checks present; `None` without one, or if checks are not to use it.
 pub fn agent_tls(plan: &Plan, files: Option<Files>) -> Option<AgentTls> {
-    let files = files.filter(|_| plan.settings.on(&t::ENABLE_AGENT_TLS_FOR_CHECKS))?;
-    let server_name = plan.settings.text(&t::SERVER_NAME);
+    let files = files.filter(|_| plan.settings.bool(&t::ENABLE_AGENT_TLS_FOR_CHECKS))?;
+    let server_name = plan.settings.string(&t::SERVER_NAME);
     Some(AgentTls { cert: files.cert?, key: files.key?, server_name })
 }
 

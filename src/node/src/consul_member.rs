@@ -33,7 +33,7 @@ impl ConsulMember {
             );
         }
 
-        let denies = plan.settings.text_or_default(&t::ACL_DOWN_POLICY) == "deny";
+        let denies = plan.settings.string_or_default(&t::ACL_DOWN_POLICY) == "deny";
         let exports = Exports::new(plan.exports.clone());
         let gateway = DeferredChannel::default();
         let settings = Settings {
@@ -60,7 +60,7 @@ fn agent(plan: &Plan) -> Result<Option<Consul>, ConfigError> {
 pub(super) fn start_external_sync(shared: &Shared, views: &Views) -> Result<(), ConfigError> {
     let consul_plan = shared.plan.gateway.as_ref().and_then(|gateway| gateway.consul.as_ref());
     if let Some((agent, consul_plan)) = agent(&shared.plan)?.zip(consul_plan) {
-        shared.spawn(external::sync::keep(agent, views.clone(), consul_plan.services.clone()));
+        shared.spawn(external::sync::run(agent, views.clone(), consul_plan.services.clone()));
     }
     Ok(())
 }

@@ -127,7 +127,7 @@ fn derive_node_id(host: &str) -> String {
 pub fn inspect(plan: &Plan) -> Result<DataDir, DataDirError> {
     let identity = format!("node_name {}\ndatacenter {}\n", plan.node_name, plan.datacenter);
     let id_of_host = || host_id().as_deref().map(derive_node_id).filter(|_| plan.host_node_id);
-    let new_id = || plan.node_id.clone().or_else(id_of_host).unwrap_or_else(|| uuid::random(rand::random()));
+    let new_id = || plan.node_id.clone().or_else(id_of_host).unwrap_or_else(|| uuid::v4_from_bits(rand::random()));
 
     let Some(dir) = &plan.data_dir else {
         return Ok(DataDir { dir: None, node_id: new_id(), identity, lock: None, consul: None });
@@ -153,11 +153,11 @@ pub fn inspect(plan: &Plan) -> Result<DataDir, DataDirError> {
         return Err(DataDirError::Foreign { path: dir.clone(), has, has_dc, wants, wants_dc });
     }
 
-    let configured = plan.settings.some_text(&t::DATA_DIR).map(PathBuf::from);
+    let configured = plan.settings.optional_string(&t::DATA_DIR).map(PathBuf::from);
     let consul = configured.filter(|configured| configured != dir).map(|path| ConsulDir {
         path,
         node_name: plan.node_name.clone(),
-        keyring: plan.settings.some_text(&t::ENCRYPT).is_none(),
+        keyring: plan.settings.optional_string(&t::ENCRYPT).is_none(),
     });
 
     let id_file = match &consul {

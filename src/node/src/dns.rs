@@ -59,7 +59,7 @@ pub async fn resolved(plan: &Plan) -> Result<causeway_dns::Config, ConfigError> 
 pub fn config(plan: &Plan, look_up: LookUp) -> Result<causeway_dns::Config, ConfigError> {
     let s = &plan.settings;
     let seconds = |def: &'static causeway_config::options::Def| -> Result<u32, ConfigError> {
-        Ok(u32::try_from(s.bounded(def, 0..=i64::from(i32::MAX))?).unwrap_or(0))
+        Ok(u32::try_from(s.integer_in(def, 0..=i64::from(i32::MAX))?).unwrap_or(0))
     };
 
     let mut service_ttl = BTreeMap::new();
@@ -70,7 +70,7 @@ pub fn config(plan: &Plan, look_up: LookUp) -> Result<causeway_dns::Config, Conf
 
     let mut recursors = Vec::new();
     for (def, list) in
-        [(&t::RECURSORS, s.list(&t::RECURSORS)), (&t::RECURSOR, s.some_text(&t::RECURSOR).into_iter().collect())]
+        [(&t::RECURSORS, s.list(&t::RECURSORS)), (&t::RECURSOR, s.optional_string(&t::RECURSOR).into_iter().collect())]
     {
         // Empty strings are ignored, as in Consul.
         for text in list.into_iter().filter(|text| !text.is_empty()) {
@@ -78,7 +78,7 @@ pub fn config(plan: &Plan, look_up: LookUp) -> Result<causeway_dns::Config, Conf
             recursors.push(recursor(&text, look_up).map_err(|e| s.error(def, format!("holds {text:?}; {e}")))?);
         }
     }
-    let strategy = match s.text(&t::DNS_RECURSOR_STRATEGY).as_str() {
+    let strategy = match s.string(&t::DNS_RECURSOR_STRATEGY).as_str() {
         "sequential" => causeway_dns::RecursorStrategy::Sequential,
         "random" => causeway_dns::RecursorStrategy::Random,
         other => {
@@ -87,17 +87,17 @@ pub fn config(plan: &Plan, look_up: LookUp) -> Result<causeway_dns::Config, Conf
     };
 
     let size = |def: &'static causeway_config::options::Def| -> Result<usize, ConfigError> {
-        Ok(usize::try_from(s.bounded(def, 0..=100_000)?).unwrap_or(0))
+        Ok(usize::try_from(s.integer_in(def, 0..=100_000)?).unwrap_or(0))
     };
     let count = |def: &'static causeway_config::options::Def| -> Result<usize, ConfigError> {
-        Ok(usize::try_from(s.bounded(def, 1..=100_000)?).unwrap_or(1))
+        Ok(usize::try_from(s.integer_in(def, 1..=100_000)?).unwrap_or(1))
     };
     let trusted = match s.is_set(&t::DNS_UDP_TRUSTED) {
         true => s.networks(&t::DNS_UDP_TRUSTED)?,
         false => causeway_dns::response_limit::Limits::default().trusted,
     };
     let whole = |def: &'static causeway_config::options::Def, range| -> Result<u32, ConfigError> {
-        Ok(u32::try_from(s.bounded(def, range)?).unwrap_or(u32::MAX))
+        Ok(u32::try_from(s.integer_in(def, range)?).unwrap_or(u32::MAX))
     };
     let encrypted = plan.encrypted_dns.clone();
     let allow_from = s.networks(&t::DNS_ENCRYPTED_ALLOW_FROM)?;
@@ -111,14 +111,14 @@ pub fn config(plan: &Plan, look_up: LookUp) -> Result<causeway_dns::Config, Conf
         listen: plan.dns.clone(),
         node_ttl: s.duration(&t::DNS_NODE_TTL),
         service_ttl,
-        only_passing: s.on(&t::DNS_ONLY_PASSING),
+        only_passing: s.bool(&t::DNS_ONLY_PASSING),
         udp_answer_limit: size(&t::DNS_UDP_ANSWER_LIMIT)?,
         a_record_limit: size(&t::DNS_A_RECORD_LIMIT)?,
-        enable_truncate: s.on(&t::DNS_ENABLE_TRUNCATE),
+        enable_truncate: s.bool(&t::DNS_ENABLE_TRUNCATE),
         query_timeout: causeway_dns::Config::default().query_timeout,
         zones: Arc::new(load_zones(plan)?),
         recursors,
-        recursor_ca_file: s.some_text(&t::DNS_RECURSOR_CA_FILE).map(PathBuf::from),
+        recursor_ca_file: s.optional_string(&t::DNS_RECURSOR_CA_FILE).map(PathBuf::from),
         recursor_timeout: s.duration(&t::DNS_RECURSOR_TIMEOUT),
         recursor_strategy: strategy,
         soa: causeway_dns::Soa {
@@ -127,11 +127,11 @@ pub fn config(plan: &Plan, look_up: LookUp) -> Result<causeway_dns::Config, Conf
             expire: seconds(&t::DNS_SOA_EXPIRE)?,
             min_ttl: seconds(&t::DNS_SOA_MIN_TTL)?,
         },
-        disable_compression: s.on(&t::DNS_DISABLE_COMPRESSION),
-        enable_additional_node_meta_txt: s.on(&t::DNS_ENABLE_ADDITIONAL_NODE_META_TXT),
-        allow_stale: s.on(&t::DNS_ALLOW_STALE),
+        disable_compression: s.bool(&t::DNS_DISABLE_COMPRESSION),
+        enable_additional_node_meta_txt: s.bool(&t::DNS_ENABLE_ADDITIONAL_NODE_META_TXT),
+        allow_stale: s.bool(&t::DNS_ALLOW_STALE),
         max_stale: s.duration(&t::DNS_MAX_STALE),
-        translate_wan_addrs: s.on(&t::TRANSLATE_WAN_ADDRS),
+        translate_wan_addrs: s.bool(&t::TRANSLATE_WAN_ADDRS),
         tcp: causeway_dns::config::TcpLimits {
             connections: count(&t::DNS_TCP_MAX_CONNECTIONS)?,
             per_client: count(&t::DNS_TCP_MAX_CONNECTIONS_PER_CLIENT)?,

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use causeway_agent::servers::Servers;
 use causeway_certs::authority::Authority;
 use causeway_certs::material::{LoadError, Material};
-use causeway_config::options::{ConfigError, nearest};
+use causeway_config::options::{ConfigError, closest_match};
 use causeway_config::plan::{GatewayPlan, GatewayProxy, Plan};
 use causeway_gateway::diagnostics::doctor;
 use causeway_gateway::federation::join;
@@ -20,7 +20,7 @@ use causeway_http::call::backend::{
 };
 use causeway_proto::access::Tokens;
 use causeway_proto::channel::{Channel, Request};
-use causeway_proto::federation::SitesReply;
+use causeway_proto::federation::DirectoryReply;
 use causeway_proto::member::tag;
 use causeway_proto::meta::Meta;
 use causeway_proto::peer::{Peer, Role};
@@ -82,7 +82,7 @@ pub(super) async fn start(
 /// Tells the members of this datacenter when the gateway advertises other addresses, after a reload or a move of its host. The other
 /// gateways need them to forward its packets, to announce it, and for join tokens.
 async fn gossip_addresses(gateway: Arc<Gateway>, gossip: Gossip) {
-    let mut datacenters = gateway.sites();
+    let mut datacenters = gateway.statuses();
     let mut gossiped = gateway.advertised();
     while datacenters.changed().await.is_ok() {
         let advertised = gateway.advertised();
@@ -156,7 +156,7 @@ const REPLACE_SECRETS_PATH: &str = "/causeway.keyring.v1.Keyrings/Replace";
 fn with_secret_replacement(gateway: Channel, keyring: Channel, own: &str) -> Channel {
     let own: Arc<str> = own.into();
     Channel::from_fn(move |request: Request| {
-        let by_server = || request.extensions().get::<Peer>().is_some_and(|peer| peer.is(Role::Server, &own));
+        let by_server = || request.extensions().get::<Peer>().is_some_and(|peer| peer.has_role(Role::Server, &own));
         let is_ours = || Meta::read(request.headers()).datacenter.is_none_or(|to| *to == *own);
         let channel = if request.uri().path() == REPLACE_SECRETS_PATH && by_server() && is_ours() {
             keyring.clone()
@@ -179,8 +179,7 @@ fn proxy(setting: &GatewayProxy, env: impl Fn(&str) -> Option<String>) -> Option
 }
 
 /// Warns if the file with the authority's key is missing.
-// rename-later: missing_key_warning
-pub(super) fn without_key(plan: &GatewayPlan) -> Option<String> {
+pub(super) fn missing_key_warning(plan: &GatewayPlan) -> Option<String> {
     let path = plan.ca_key.as_ref().filter(|path| !path.exists())?;
     let text = "until it is back and this gateway was restarted, it renews no certificates and admits no datacenters";
     Some(format!("\"gateway.ca_key_file\" names {}, which is not there: {text}", path.display()))
@@ -213,16 +212,16 @@ pub struct GatewayAdapter(pub Arc<Gateway>);
 impl GatewayAdapter {
     /// Error for an unknown datacenter, with the known ones.
     fn unknown(&self, datacenter: &str) -> String {
-        let datacenters = self.0.sites();
+        let datacenters = self.0.statuses();
         let datacenters = datacenters.borrow();
         let known: Vec<&str> =
-            datacenters.iter().filter_map(|s| s.site.as_ref()).map(|s| s.datacenter.as_str()).collect();
+            datacenters.iter().filter_map(|s| s.record.as_ref()).map(|s| s.datacenter.as_str()).collect();
         unknown(datacenter, &known)
     }
 }
 
 fn unknown(datacenter: &str, known: &[&str]) -> String {
-    let near = nearest(&datacenter.to_ascii_lowercase(), known.iter().copied());
+    let near = closest_match(&datacenter.to_ascii_lowercase(), known.iter().copied());
     let near = near.map_or_else(|| ".".to_owned(), |name| format!("; did you mean {name}?"));
     format!(
         "unknown datacenter {datacenter}{near} Known: {}. One that was cut off for more than 72 hours is forgotten: for that, add -forgotten",
@@ -231,9 +230,9 @@ fn unknown(datacenter: &str, known: &[&str]) -> String {
 }
 
 impl FederationBackend for GatewayAdapter {
-    fn sites(&self) -> SitesReply {
-        let datacenters = self.0.sites().borrow().as_ref().clone();
-        SitesReply { sites: datacenters, gateway: self.0.node_name().to_owned(), ..SitesReply::default() }
+    fn list_gateways(&self) -> DirectoryReply {
+        let datacenters = self.0.statuses().borrow().as_ref().clone();
+        DirectoryReply { gateways: datacenters, gateway: self.0.node_name().to_owned(), ..DirectoryReply::default() }
     }
 
     fn directory(&self) -> Channel {
@@ -241,7 +240,7 @@ impl FederationBackend for GatewayAdapter {
     }
 
     fn create_token(&self, request: TokenRequest) -> BoxFuture<'_, Result<CreatedToken, BackendError>> {
-        if request.purpose == TokenPurpose::Datacenter && self.0.knows(&request.datacenter) {
+        if request.purpose == TokenPurpose::Datacenter && self.0.is_federated_with(&request.datacenter) {
             let text = format!(
                 "there is a datacenter {} already, and a new one of that name would take its place. To add a machine to it, start an agent with its settings; for another gateway with certificates of its own, say -gateway; for new certificates of its machines, say -renew",
                 request.datacenter
@@ -256,7 +255,7 @@ impl FederationBackend for GatewayAdapter {
         };
         let named = request.datacenter.clone();
         let is_new = purpose == Purpose::Datacenter || request.forgotten;
-        let lifetime = request.lifetime.unwrap_or(join::LIFETIME);
+        let lifetime = request.lifetime.unwrap_or(join::DEFAULT_LIFETIME);
         let tokens = request.tokens.into_iter().map(|token| join::Secret(token.0)).collect();
         let work = self.0.create_token(request.datacenter, purpose, lifetime, request.addresses, tokens);
 
@@ -290,7 +289,7 @@ impl FederationBackend for GatewayAdapter {
         Box::pin(async move {
             let everywhere = self.0.readmit(datacenter.clone(), readmission).await;
             let everywhere = everywhere.map_err(|e| BackendError::Invalid(e.to_string()))?;
-            Ok(ReadmissionResult { everywhere, issued_after: self.0.readmitted(&datacenter) })
+            Ok(ReadmissionResult { everywhere, issued_after: self.0.readmitted_at(&datacenter) })
         })
     }
 

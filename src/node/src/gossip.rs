@@ -45,7 +45,7 @@ pub(super) async fn start(
         let retry = RetryJoin {
             addrs: plan.join.clone(),
             interval: plan.settings.duration(&t::RETRY_INTERVAL),
-            max: u32::try_from(plan.settings.number(&t::RETRY_MAX)).unwrap_or(0),
+            max: u32::try_from(plan.settings.integer(&t::RETRY_MAX)).unwrap_or(0),
         };
         let gossip = gossip.clone();
         let stop = shared.stop.clone();
@@ -70,7 +70,7 @@ pub fn config(plan: &Plan, node_id: &str) -> Result<causeway_gossip::Config, Con
     for key in &plan.gossip_keys {
         config.keys.push(causeway_gossip::Key::new(key).map_err(|e| s.error(&t::ENCRYPT, e))?);
     }
-    if !s.on(&t::DISABLE_KEYRING_FILE) {
+    if !s.bool(&t::DISABLE_KEYRING_FILE) {
         config.keyring = plan.data_dir.as_ref().map(|dir| dir.join("serf/local.keyring"));
     }
 
@@ -78,9 +78,9 @@ pub fn config(plan: &Plan, node_id: &str) -> Result<causeway_gossip::Config, Con
     config.tags = tags(plan, node_id);
     config.timing = plan.gossip.clone();
     config.snapshot = plan.data_dir.as_ref().map(|dir| dir.join("serf/members"));
-    config.rejoin_after_leave = s.on(&t::REJOIN_AFTER_LEAVE);
-    config.encrypt_verify_incoming = s.on(&t::ENCRYPT_VERIFY_INCOMING);
-    config.encrypt_verify_outgoing = s.on(&t::ENCRYPT_VERIFY_OUTGOING);
+    config.rejoin_after_leave = s.bool(&t::REJOIN_AFTER_LEAVE);
+    config.encrypt_verify_incoming = s.bool(&t::ENCRYPT_VERIFY_INCOMING);
+    config.encrypt_verify_outgoing = s.bool(&t::ENCRYPT_VERIFY_OUTGOING);
     Ok(config)
 }
 
@@ -96,10 +96,10 @@ fn tags(plan: &Plan, node_id: &str) -> BTreeMap<String, String> {
     put(tag::DC, plan.datacenter.clone());
     put(tag::ID, node_id.to_owned());
     // Consul's tools compare versions, so the compatible Consul version comes first; Causeway's replaces Consul's revision.
-    if plan.settings.on(&t::ACL_ENABLED) {
+    if plan.settings.bool(&t::ACL_ENABLED) {
         put(tag::ACLS, "1".to_owned());
     }
-    put(tag::BUILD, format!("{}:causeway-{}", version::SPOKEN, version::OURS));
+    put(tag::BUILD, format!("{}:causeway-{}", version::CONSUL, version::CAUSEWAY));
     put("vsn", "2".to_owned());
 
     if plan.server {

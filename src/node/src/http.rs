@@ -49,7 +49,7 @@ pub(super) fn access(plan: &Plan) -> Result<Access, ConfigError> {
     let writers = s.networks(&t::HTTP_ALLOW_WRITE_FROM)?;
     let mut hosts = s.list(&t::HTTP_ALLOWED_HOSTS);
     hosts.push(plan.node_name.clone());
-    let domains = [plan.domain.clone(), s.text(&t::ALT_DOMAIN)];
+    let domains = [plan.domain.clone(), s.string(&t::ALT_DOMAIN)];
     let domains = domains.iter().filter(|domain| !domain.trim_matches('.').is_empty());
     hosts.extend(domains.flat_map(|domain| names_of_agents(domain, &plan.datacenter)));
     let hosts = hosts.iter().map(|host| host.trim_matches('.').to_ascii_lowercase()).filter(|host| !host.is_empty());
@@ -63,7 +63,7 @@ pub(super) fn access(plan: &Plan) -> Result<Access, ConfigError> {
 pub(super) fn reads(plan: &Plan) -> Reads {
     let s = &plan.settings;
     Reads {
-        use_cache: s.on(&t::HTTP_USE_CACHE),
+        use_cache: s.bool(&t::HTTP_USE_CACHE),
         default_query_time: s.duration(&t::DEFAULT_QUERY_TIME),
         max_query_time: s.duration(&t::MAX_QUERY_TIME),
         discovery_max_stale: s.duration(&t::DISCOVERY_MAX_STALE),
@@ -85,7 +85,7 @@ pub(super) fn response_headers(plan: &Plan) -> Result<Vec<(::http::HeaderName, :
 
 /// Maximum size of a request's headers, in bytes; 0 selects the default.
 pub(super) fn max_header_bytes(plan: &Plan) -> Result<usize, ConfigError> {
-    let max = plan.settings.bounded(&t::HTTP_MAX_HEADER_BYTES, 0..=16 << 20)?;
+    let max = plan.settings.integer_in(&t::HTTP_MAX_HEADER_BYTES, 0..=16 << 20)?;
     Ok(match usize::try_from(max).unwrap_or(0) {
         0 => api::Limits::default().max_header_bytes,
         // Go adds 4 KiB to the configured size; hyper needs at least 8 KiB.
@@ -125,7 +125,7 @@ pub(super) async fn start(shared: &Shared, parts: Parts) -> Result<Api, StartErr
         views: Some(Arc::new(adapters::ViewsAdapter(agent.views.clone()))),
         events: agent.events.clone(),
         failover: Some(agent.failover.clone()),
-        reach: Some(agent.tunnel.clone()),
+        tunnel: Some(agent.tunnel.clone()),
         federation: parts
             .gateway
             .map(|gateway| Arc::new(gateway::GatewayAdapter(gateway)) as Arc<dyn FederationBackend>),
@@ -134,14 +134,14 @@ pub(super) async fn start(shared: &Shared, parts: Parts) -> Result<Api, StartErr
         leave: parts.leave,
         metrics: parts.metrics,
         prometheus: !plan.settings.duration(&t::TELEMETRY_PROMETHEUS_RETENTION_TIME).is_zero(),
-        translate_wan_addrs: plan.settings.on(&t::TRANSLATE_WAN_ADDRS),
+        translate_wan_addrs: plan.settings.bool(&t::TRANSLATE_WAN_ADDRS),
         reads: reads(plan),
-        any_character: plan.settings.on(&t::DISABLE_HTTP_UNPRINTABLE),
+        any_character: plan.settings.bool(&t::DISABLE_HTTP_UNPRINTABLE),
         response_headers: response_headers(plan)?,
         notice: parts.notice,
         access: access(plan)?,
         monitor: Some(follow_log(parts.tap)),
-        kept: ResponseCache::default(),
+        response_cache: ResponseCache::default(),
         body_limits: BodyLimits {
             kv_max_value_size: body_size(plan, &t::LIMITS_KV_MAX_VALUE_SIZE),
             // A transaction may hold a value of the maximum size.
@@ -185,7 +185,7 @@ async fn listen(shared: &Shared, router: Api) -> Result<(), StartError> {
             let current_rules = current_rules.clone();
             let current = Arc::new(move || {
                 let (verify, rules) = &*current_rules.read();
-                causeway_certs::tls_config::https_server_by(&listener_material, *verify, rules)
+                causeway_certs::tls_config::https_server_with(&listener_material, *verify, rules)
             });
             let tls = api::Tls { current, material: material.clone() };
             listeners.push(Listener::Tls(bind(*addr, "HTTPS (ports.https)").await?, tls));

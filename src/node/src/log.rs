@@ -39,7 +39,7 @@ impl Level {
 
 /// The configured level.
 pub fn filter(settings: &Settings) -> Result<EnvFilter, ConfigError> {
-    let level = match settings.text(&t::LOG_LEVEL).to_ascii_uppercase().as_str() {
+    let level = match settings.string(&t::LOG_LEVEL).to_ascii_uppercase().as_str() {
         "TRACE" => "trace",
         "DEBUG" => "debug",
         "INFO" => "info",
@@ -63,8 +63,8 @@ pub fn filter(settings: &Settings) -> Result<EnvFilter, ConfigError> {
 
 /// Settings of log rotation. As in Consul, 0 bytes mean unlimited, 0 files mean all, and -1 none.
 fn rotation(settings: &Settings) -> Result<Rotation, ConfigError> {
-    let bytes = settings.bounded(&t::LOG_ROTATE_BYTES, 0..=i64::MAX)?;
-    let files = settings.bounded(&t::LOG_ROTATE_MAX_FILES, -1..=1_000_000)?;
+    let bytes = settings.integer_in(&t::LOG_ROTATE_BYTES, 0..=i64::MAX)?;
+    let files = settings.integer_in(&t::LOG_ROTATE_MAX_FILES, -1..=1_000_000)?;
     let age = settings.duration(&t::LOG_ROTATE_DURATION);
     Ok(Rotation {
         bytes: u64::try_from(bytes).ok().filter(|bytes| *bytes > 0),
@@ -85,9 +85,9 @@ pub fn check(settings: &Settings) -> Result<(), ConfigError> {
 /// Installs the log. Called once.
 pub fn start(settings: &Settings) -> Result<Level, ConfigError> {
     let (filter, handle) = reload::Layer::new(filter(settings)?);
-    let json = settings.on(&t::LOG_JSON);
+    let json = settings.bool(&t::LOG_JSON);
 
-    let file = match settings.some_text(&t::LOG_FILE) {
+    let file = match settings.optional_string(&t::LOG_FILE) {
         None => None,
         Some(path) => {
             let file = LogFile::open(&path, rotation(settings)?);
@@ -95,13 +95,13 @@ pub fn start(settings: &Settings) -> Result<Level, ConfigError> {
         }
     };
 
-    let syslog = if settings.on(&t::ENABLE_SYSLOG) {
-        Syslog::open(&settings.text(&t::SYSLOG_FACILITY), &SYSLOG_SOCKETS)
+    let syslog = if settings.bool(&t::ENABLE_SYSLOG) {
+        Syslog::open(&settings.string(&t::SYSLOG_FACILITY), &SYSLOG_SOCKETS)
     } else {
         Ok(None)
     };
     let syslog = syslog.map_err(|e| settings.error(&t::SYSLOG_FACILITY, e))?;
-    let missing_syslog = settings.on(&t::ENABLE_SYSLOG) && syslog.is_none();
+    let missing_syslog = settings.bool(&t::ENABLE_SYSLOG) && syslog.is_none();
 
     let mut layers: Vec<Box<dyn Layer<_> + Send + Sync>> = Vec::new();
     let format = tracing_subscriber::fmt::layer().with_writer(OneLine(std::io::stdout));

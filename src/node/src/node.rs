@@ -143,7 +143,7 @@ impl Node {
         })
         .await;
 
-        if let Some(path) = self.shared.plan.settings.some_text(&t::PID_FILE) {
+        if let Some(path) = self.shared.plan.settings.optional_string(&t::PID_FILE) {
             let _ = std::fs::remove_file(path);
         }
         if self.shared.plan.data_dir.is_none() && self.shared.plan.server {
@@ -172,7 +172,11 @@ impl Node {
         let plan = &self.shared.plan;
         let gossip = &self.gossip;
         let by_signal = |leaves, key| {
-            shutdown_reason_for_signal(leaves, plan.settings.some_on(key).is_some(), has_other_gateways(plan, gossip))
+            shutdown_reason_for_signal(
+                leaves,
+                plan.settings.optional_bool(key).is_some(),
+                has_other_gateways(plan, gossip),
+            )
         };
 
         let server = self.server.as_ref();

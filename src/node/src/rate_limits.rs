@@ -25,14 +25,14 @@ pub fn call_timeout(plan: &Plan) -> Duration {
 
 /// Maximum body size of a key in `limits`, in bytes; the default if it is negative.
 pub fn body_size(plan: &Plan, def: &Def) -> usize {
-    let set = usize::try_from(plan.settings.number(def)).ok();
+    let set = usize::try_from(plan.settings.integer(def)).ok();
     set.or_else(|| def.default.parse().ok()).unwrap_or_default()
 }
 
 /// Warnings for negative sizes. Consul refuses them, but release 0.1.0 accepted them.
 pub fn negative_sizes(plan: &Plan) -> Vec<String> {
     let sizes = [&t::LIMITS_KV_MAX_VALUE_SIZE, &t::LIMITS_TXN_MAX_REQ_LEN, &t::LIMITS_HTTP_MAX_REQUEST_BODY_SIZE];
-    let negative = sizes.into_iter().filter(|def| plan.settings.number(def) < 0);
+    let negative = sizes.into_iter().filter(|def| plan.settings.integer(def) < 0);
     let warning = |def: &Def| plan.settings.error(def, format!("is negative: its default applies, {}", def.default));
     negative.map(|def| warning(def).to_string()).collect()
 }
@@ -64,13 +64,13 @@ impl LimitSettings {
     pub fn of(plan: &Plan) -> Result<Self, ConfigError> {
         let s = &plan.settings;
         // Negative numbers count as 0, as in Consul.
-        let at_most = |def: &Def, max: i64| match s.number(def) {
+        let at_most = |def: &Def, max: i64| match s.integer(def) {
             n if n <= max => Ok(n.max(0)),
             n => Err(s.error(def, format!("is {n}; it must be at most {max}"))),
         };
         let connections = |def| Ok(usize::try_from(at_most(def, 1_000_000)?).unwrap_or(0));
         let number = |def: &Def| {
-            let text = s.text(def);
+            let text = s.string(def);
             let read = text.trim().parse::<f64>().ok().filter(|n| !n.is_nan());
             read.ok_or_else(|| s.error(def, format!("is {text:?}; it must be a number, or -1 for no bound")))
         };
@@ -78,13 +78,13 @@ impl LimitSettings {
         let burst = u32::try_from(at_most(&t::LIMITS_RPC_MAX_BURST, i64::from(u32::MAX))?).unwrap_or(0);
         // The burst is the rate for one second.
         #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "`as` saturates, as is right here")]
-        let rate = |def| number(def).map(|n| Rate::of(n, n.ceil().max(1.0) as u32));
+        let rate = |def| number(def).map(|n| Rate::new(n, n.ceil().max(1.0) as u32));
 
         Ok(Self {
             http_connections: connections(&t::LIMITS_HTTP_MAX_CONNS_PER_CLIENT)?,
             rpc_connections: connections(&t::LIMITS_RPC_MAX_CONNS_PER_CLIENT)?,
-            calls: Rate::of(number(&t::LIMITS_RPC_RATE)?, burst),
-            mode: match s.text(&t::LIMITS_REQUEST_MODE).as_str() {
+            calls: Rate::new(number(&t::LIMITS_RPC_RATE)?, burst),
+            mode: match s.string(&t::LIMITS_REQUEST_MODE).as_str() {
                 "disabled" => Mode::Disabled,
                 "permissive" => Mode::Permissive,
                 "enforcing" => Mode::Enforcing,
@@ -130,7 +130,7 @@ impl RateLimits {
         self.rpc_connections.set(unbounded_at_zero(settings.rpc_connections));
         self.requests.mode.store(settings.mode as u8, Ordering::Release);
         for (bucket, rate) in [(&self.requests.reads, settings.reads), (&self.requests.writes, settings.writes)] {
-            bucket.lock().set(rate);
+            bucket.lock().set_rate(rate);
         }
         if let Some(servers) = servers {
             servers.set_rate(settings.calls);
@@ -183,7 +183,7 @@ impl Requests {
             // Raft, streams and local calls are not limited.
             _ => return false,
         };
-        if bucket.lock().take(std::time::Instant::now()) {
+        if bucket.lock().try_acquire(std::time::Instant::now()) {
             return false;
         }
 
@@ -223,11 +223,11 @@ mod tests {
         let none = limit_settings("{}").unwrap();
         assert!(none.calls.per_second.is_infinite() && none.mode == Mode::Disabled && none.http_connections == 200);
         let some = limit_settings(r#"{"rpc_rate":2.5,"rpc_max_burst":7,"http_max_conns_per_client":0}"#).unwrap();
-        assert_eq!((some.calls, some.http_connections), (Rate::of(2.5, 7), 0));
+        assert_eq!((some.calls, some.http_connections), (Rate::new(2.5, 7), 0));
         for unlimited in [some, limit_settings(r#"{"http_max_conns_per_client":-1}"#).unwrap()] {
             assert_eq!(RateLimits::new(&unlimited).http_connections.get(), usize::MAX);
         }
-        assert_eq!(limit_settings(r#"{"rpc_rate":2,"rpc_max_burst":-1}"#).unwrap().calls, Rate::of(2.0, 0));
+        assert_eq!(limit_settings(r#"{"rpc_rate":2,"rpc_max_burst":-1}"#).unwrap().calls, Rate::new(2.0, 0));
         // Release 0.1.0 started with this.
         let negative = r#"{"kv_max_value_size":-1,"txn_max_req_len":7}"#;
         assert!(limit_settings(negative).is_ok());

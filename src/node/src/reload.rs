@@ -59,16 +59,16 @@ impl Reloader {
         let shared = &*self.shared;
         let agent = &*self.agent;
         let mut plan = self.sources.read().map_err(text)?;
-        let _ = certificates::spare_rpc(&mut plan);
+        let _ = certificates::disable_rpc_tls_if_https_only(&mut plan);
         server::check_entries(&plan).map_err(text)?;
         // Not reloadable, as in Consul: HTTP and DNS must agree.
-        let translate_wan_addrs = shared.plan.settings.on(&t::TRANSLATE_WAN_ADDRS);
+        let translate_wan_addrs = shared.plan.settings.bool(&t::TRANSLATE_WAN_ADDRS);
         let dns = dns::resolved(&plan).await.map_err(text)?;
         let dns = causeway_dns::Config { translate_wan_addrs, ..dns };
         let filter = crate::log::filter(&plan.settings).map_err(text)?;
         let naming = telemetry::naming(&plan).map_err(text)?;
         let desired = LimitSettings::of(&plan).map_err(text)?;
-        let tokens = shared.acl.wanted(&plan).map_err(text)?;
+        let tokens = shared.acl.stage(&plan).map_err(text)?;
         let staged = shared.materials.stage(&plan)?;
         let https = TlsRules::https(&plan).map_err(|e| e.to_string())?;
         let own = plan.tls.as_ref().map(|files| certificates::files(&plan, files));
@@ -82,7 +82,7 @@ impl Reloader {
         // From here on only I/O errors can occur.
         self.level.set(filter)?;
         for (material, staged) in staged {
-            material.adopt(staged);
+            material.commit(staged);
         }
         shared.tls_rules.set(&plan, https);
         agent.checks_tls.set(checks_tls);
@@ -93,14 +93,14 @@ impl Reloader {
             metrics.set_naming(MetricNames { default: naming.default, rules: naming.rules, ..self.naming.clone() });
         }
         shared.limits.set(&desired, self.calls.as_ref());
-        shared.acl.adopt(&tokens, &agent.views, &agent.sync);
+        shared.acl.commit(&tokens, &agent.views, &agent.sync);
         agent.views.set_stale_limit(plan.settings.duration(&t::FEDERATION_STALE_IF_UNREACHABLE));
         if let Some(exports) = &self.exports {
             exports.set(plan.exports.clone());
             exports.set_imports(plan.imports.clone());
         }
         if let Some(copies) = &self.copies {
-            copies.set(plan.copies.clone());
+            copies.set(plan.kv_replication.clone());
         }
         if let Some(gateway) = &self.gateway {
             gateway.set_qlog(plan.gateway.as_ref().and_then(|g| g.qlog_dir.clone()));
@@ -118,11 +118,11 @@ impl Reloader {
         self.meta.write().unwrap_or_else(PoisonError::into_inner).clone_from(&plan.node_meta);
         agent.sync.set_meta(agent::node(&plan, &shared.node_id).meta);
         let paused = agent.sync.pause();
-        agent.registry.set_discard_output(plan.settings.on(&t::DISCARD_CHECK_OUTPUT));
-        agent::define(&agent.registry, &plan.definitions).await?;
+        agent.registry.set_discard_output(plan.settings.bool(&t::DISCARD_CHECK_OUTPUT));
+        agent::register_definitions(&agent.registry, &plan.definitions).await?;
         drop(paused);
         if let Some(watches) = self.watches.get() {
-            watches::set(watches, &plan.watching);
+            watches::set(watches, &plan.watches);
         }
         self.log_waiting(&plan);
         self.reloaded.send_replace(());
@@ -136,9 +136,9 @@ impl Reloader {
         // Only used by the first start: later the keyring file has the key, and the servers the tokens.
         let first = [&t::ENCRYPT, &t::ACL_TOKENS_INITIAL_MANAGEMENT, &t::ACL_TOKENS_MASTER, &t::ACL_INITIAL_TOKENS];
         let first = first.map(|def| def.key);
-        let keys = started.for_the_next_start(&new.settings).into_iter().map(|def| def.key);
+        let keys = started.changes_needing_restart(&new.settings).into_iter().map(|def| def.key);
         let keys = keys.filter(|key| !first.contains(key));
-        let keys: Vec<&str> = keys.chain(self.shared.materials.switched(new)).collect();
+        let keys: Vec<&str> = keys.chain(self.shared.materials.toggled_keys(new)).collect();
         let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
         if *waiting != keys && !keys.is_empty() {
             tracing::warn!(keys = %keys.join(", "), "restart to apply changes of these keys");

@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 /// Starts to accept jobs, unless disabled. `channel` adds the agent's token to calls.
 pub fn start(plan: &Plan, channel: Channel, events: &Events, stop: &CancellationToken, tasks: &Tasks) {
     let s = &plan.settings;
-    if s.on(&t::DISABLE_REMOTE_EXEC) {
+    if s.bool(&t::DISABLE_REMOTE_EXEC) {
         return;
     }
     tracing::warn!(

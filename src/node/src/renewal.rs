@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use causeway_certs::agents::renewal;
+use causeway_certs::agents::renewal_time;
 use causeway_certs::authority::IssueError;
 use causeway_certs::material::{Files, LoadError, Material};
 use causeway_certs::requests::KeyRequest;
@@ -16,7 +16,7 @@ use causeway_certs::succession;
 use causeway_http::call::backend::Notice;
 use causeway_proto::channel::Channel;
 use causeway_proto::federation::directory_client::DirectoryClient;
-use causeway_proto::federation::{RenewRequest, SitesRequest};
+use causeway_proto::federation::{DirectoryRequest, RenewRequest};
 use causeway_proto::meta::Meta;
 use causeway_proto::rejection::Reason;
 use causeway_util::{backoff, files};
@@ -42,7 +42,7 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(3600);
 pub(super) fn start(shared: &Shared, channel: &Channel) -> Notice {
     let materials = &shared.materials;
     let plan = &shared.plan;
-    let issued_file = plan.asks.as_ref().map(|request| &request.file);
+    let issued_file = plan.certificate_request.as_ref().map(|request| &request.file);
 
     // Several purposes may share a file.
     let mut known = BTreeSet::new();
@@ -115,13 +115,13 @@ async fn update_notice(
     loop {
         let now_to_do = to_do.borrow_and_update().clone();
         let now = SystemTime::now();
-        let ends = |material: &Arc<Material>| material.not_after().min(material.authorities_end());
+        let ends = |material: &Arc<Material>| material.not_after().min(material.authority_not_after());
         let first = materials.iter().filter_map(|material| Some((ends(material), material.expiry_notice(now)?))).min();
         // Node names have no characters that are invalid in headers.
         let text = now_to_do.or(first.map(|(_, text)| text));
         let line = text.and_then(|text| HeaderValue::try_from(format!("{node}: {text}")).ok());
         notice.store(line.map(Arc::new));
-        if let Some(end) = materials.iter().filter(|m| m.has_authorities()).map(|m| m.authorities_end()).min() {
+        if let Some(end) = materials.iter().filter(|m| m.has_authorities()).map(|m| m.authority_not_after()).min() {
             let left = end.duration_since(now).unwrap_or_default();
             metrics::gauge!("causeway_authority_seconds_left").set(left.as_secs_f64());
         }
@@ -144,7 +144,7 @@ async fn renew_forever(certificate: Certificate, channel: Channel) {
             continue;
         };
 
-        let due = renewal(material.not_before(), material.not_after());
+        let due = renewal_time(material.not_before(), material.not_after());
         let now = SystemTime::now();
         let valid = material.not_after().duration_since(now).unwrap_or_default();
         let file = material.files().cert.unwrap_or_default().display().to_string();
@@ -168,7 +168,7 @@ async fn renew_forever(certificate: Certificate, channel: Channel) {
             }
         }
         failures = u32::saturating_add(failures, 1);
-        tokio::time::sleep(backoff::pause(INITIAL_RETRY_DELAY, MAX_RETRY_DELAY, failures, rand::random())).await;
+        tokio::time::sleep(backoff::delay(INITIAL_RETRY_DELAY, MAX_RETRY_DELAY, failures, rand::random())).await;
     }
 }
 
@@ -205,7 +205,7 @@ pub(super) async fn renew(
     let (Some(cert), Some(key)) = (files.cert.clone(), files.key.clone()) else {
         return Err(RenewError::NoCertificate);
     };
-    let certificate = material.shown();
+    let certificate = material.certificate_der();
     let pem = tokio::fs::read_to_string(&key).await.map_err(|e| RenewError::File(key.clone(), e))?;
     let request = KeyRequest::new(Some(&pem)).map_err(|e| RenewError::Key(key.clone(), e))?;
     let proof = voucher.map(|voucher| succession::proof(voucher, &certificate)).unwrap_or_default();
@@ -220,17 +220,19 @@ pub(super) async fn renew(
 /// Sends the request to one datacenter after the other, starting with the own one.
 async fn request_renewal(channel: &Channel, request: &RenewRequest) -> Result<String, RenewError> {
     let mut directory = DirectoryClient::new(channel.clone());
-    let datacenters = timeout(REQUEST_TIMEOUT, directory.sites(Meta::default().request(SitesRequest::default()))).await;
+    let datacenters =
+        timeout(REQUEST_TIMEOUT, directory.sites(Meta::default().request(DirectoryRequest::default()))).await;
 
     // Without a list of datacenters, an unknown one may have the key.
     let mut is_key_missing = match &datacenters {
         Ok(Ok(_)) => true,
-        Ok(Err(status)) => Reason::of(status) == Reason::NoPath,
+        Ok(Err(status)) => Reason::from_status(status) == Reason::NoPath,
         Err(_) => false,
     };
-    let datacenters = datacenters.ok().and_then(Result::ok).map(|reply| reply.into_inner().sites).unwrap_or_default();
+    let datacenters =
+        datacenters.ok().and_then(Result::ok).map(|reply| reply.into_inner().gateways).unwrap_or_default();
     let others =
-        datacenters.into_iter().filter(|status| !status.local).filter_map(|status| Some(status.site?.datacenter));
+        datacenters.into_iter().filter(|status| !status.local).filter_map(|status| Some(status.record?.datacenter));
 
     let mut refused = Vec::new();
     for datacenter in std::iter::once(None).chain(others.map(Some)) {
@@ -240,7 +242,7 @@ async fn request_renewal(channel: &Channel, request: &RenewRequest) -> Result<St
             Ok(Ok(reply)) => return Ok(reply.into_inner().certificate),
             Ok(Err(status)) => {
                 // Gateways of release 0.2.0 find the command line's certificate invalid.
-                is_key_missing &= matches!(Reason::of(&status), Reason::NoPath | Reason::Invalid);
+                is_key_missing &= matches!(Reason::from_status(&status), Reason::NoPath | Reason::Invalid);
                 refused.push(format!("{at}: {}", status.message()));
             }
             Err(_) => {
@@ -277,7 +279,7 @@ mod tests {
     use std::os::unix::fs::MetadataExt as _;
 
     use causeway_proto::channel::Request;
-    use causeway_proto::method::SITES;
+    use causeway_proto::method::LIST_DATACENTERS;
 
     use super::*;
 
@@ -285,7 +287,7 @@ mod tests {
     async fn nobody_has_the_key_only_where_all_that_there_are_said_so() {
         for (list_error, is_known) in [(Reason::NoPath, true), (Reason::Unreachable, false)] {
             let channel = Channel::from_fn(move |request: Request| async move {
-                let reason = if request.uri().path() == SITES { list_error } else { Reason::NoPath };
+                let reason = if request.uri().path() == LIST_DATACENTERS { list_error } else { Reason::NoPath };
                 Ok(reason.status("").into_http())
             });
             let error = request_renewal(&channel, &RenewRequest::default()).await.unwrap_err();

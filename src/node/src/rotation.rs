@@ -102,7 +102,7 @@ impl Rotation {
             all.extend(command_line.load().await);
         }
 
-        let issued_file = self.reloader.shared.plan.asks.as_ref().map(|request| &request.file);
+        let issued_file = self.reloader.shared.plan.certificate_request.as_ref().map(|request| &request.file);
         let counts = |material: &Arc<Material>| {
             material.is_issued_by(authority)
                 && (!material.identities().is_empty() || material.trusts(authority))
@@ -191,7 +191,8 @@ impl Rotation {
         let mut known = BTreeSet::new();
         let lines = materials.iter().filter_map(|material| {
             let Files { cert: Some(cert), key: Some(key), .. } = material.files() else { return None };
-            let command = material.command().unwrap_or_else(|| "another certificate of the new authority".to_owned());
+            let command =
+                material.create_command().unwrap_or_else(|| "another certificate of the new authority".to_owned());
             let line = format!("\n    {command}\n      for {} and {}", shown(&cert), shown(&key));
             known.insert(cert).then_some(line)
         });
@@ -291,7 +292,7 @@ impl SettingsBackend for Rotation {
         Box::pin(async move {
             // The configuration may hold a key that is in no keyring, after a manual replacement.
             let settings = self.reloader.sources.read().map_err(|e| e.to_string())?.settings;
-            let written = settings.some_text(&t::ENCRYPT).map(|text| (Secret(text), new.clone()));
+            let written = settings.optional_string(&t::ENCRYPT).map(|text| (Secret(text), new.clone()));
             let secrets: Vec<_> = std::iter::once((old, new)).chain(written).collect();
             self.rewrite(move |text| replaced(text, &secrets)).await.map_err(|e| e.to_string())
         })
@@ -304,7 +305,7 @@ impl SettingsBackend for Rotation {
     fn secrets(&self) -> BoxFuture<'_, Vec<Secret>> {
         Box::pin(async move {
             let shared = &self.reloader.shared;
-            let in_use = TokenKind::ALL.into_iter().filter_map(|of| shared.acl.tokens.of(of));
+            let in_use = TokenKind::ALL.into_iter().filter_map(|of| shared.acl.tokens.get(of));
             let in_use: Vec<_> = in_use.map(|secret| Secret(secret.to_string())).collect();
             let sources = self.reloader.sources.clone();
             let plan = shared.plan.clone();

@@ -108,7 +108,7 @@ pub(super) fn check_entries(plan: &Plan) -> Result<(), ConfigError> {
 /// Converts the plan to the server's configuration.
 fn config(plan: &Plan, node_id: &str, acl: Option<Settings>) -> ServerConfig {
     let s = &plan.settings;
-    let count = |def| u64::try_from(s.number(def)).unwrap_or(0);
+    let count = |def| u64::try_from(s.integer(def)).unwrap_or(0);
     let data_dir = plan.data_dir.clone().unwrap_or_else(|| temporary_data_dir(node_id));
     let rpc_addr = SocketAddr::new(plan.advertise, plan.rpc_port);
 
@@ -116,21 +116,21 @@ fn config(plan: &Plan, node_id: &str, acl: Option<Settings>) -> ServerConfig {
         domain: plan.domain.clone(),
         bootstrap: plan.bootstrap,
         bootstrap_expect: plan.bootstrap_expect,
-        raft_multiplier: u32::try_from(s.number(&t::PERF_RAFT_MULTIPLIER)).unwrap_or(1),
+        raft_multiplier: u32::try_from(s.integer(&t::PERF_RAFT_MULTIPLIER)).unwrap_or(1),
         snapshot_threshold: count(&t::RAFT_SNAPSHOT_THRESHOLD),
         snapshot_interval: s.duration(&t::RAFT_SNAPSHOT_INTERVAL),
         trailing_logs: count(&t::RAFT_TRAILING_LOGS),
-        build: version::OURS.to_owned(),
+        build: version::CAUSEWAY.to_owned(),
         tls: plan.tls.is_some(),
         primary_datacenter: plan.primary_datacenter.clone(),
-        replicate_prepared_queries: plan.settings.on(&t::REPLICATE_PREPARED_QUERIES),
+        replicate_prepared_queries: plan.settings.bool(&t::REPLICATE_PREPARED_QUERIES),
         config_entries: plan.config_entries.clone(),
         autopilot: autopilot(plan),
         exports: plan.exports.clone(),
         imports: plan.imports.clone(),
-        replicate: plan.copies.clone(),
+        replicate: plan.kv_replication.clone(),
         acl,
-        sign_agents: plan.signs,
+        sign_agents: plan.agent_certificate_ttl,
         // Fast updates in dev mode, as with Consul's -dev.
         coordinate_period: Duration::from_millis(if plan.data_dir.is_none() { 100 } else { 5000 }),
         ..ServerConfig::new(&plan.node_name, node_id, &plan.datacenter, data_dir, rpc_addr)
@@ -148,16 +148,16 @@ fn config(plan: &Plan, node_id: &str, acl: Option<Settings>) -> ServerConfig {
 fn autopilot(plan: &Plan) -> Autopilot {
     let s = &plan.settings;
     let nanos = |def| u64::try_from(s.duration(def).as_nanos()).unwrap_or(u64::MAX);
-    let count = |def| u64::try_from(s.number(def)).unwrap_or(0);
+    let count = |def| u64::try_from(s.integer(def)).unwrap_or(0);
     Autopilot {
-        cleanup_dead_servers: s.on(&t::AUTOPILOT_CLEANUP_DEAD_SERVERS),
+        cleanup_dead_servers: s.bool(&t::AUTOPILOT_CLEANUP_DEAD_SERVERS),
         last_contact_threshold_ns: nanos(&t::AUTOPILOT_LAST_CONTACT_THRESHOLD),
         max_trailing_logs: count(&t::AUTOPILOT_MAX_TRAILING_LOGS),
         min_quorum: count(&t::AUTOPILOT_MIN_QUORUM),
         server_stabilization_time_ns: nanos(&t::AUTOPILOT_SERVER_STABILIZATION_TIME),
-        redundancy_zone_tag: s.text(&t::AUTOPILOT_REDUNDANCY_ZONE_TAG),
-        disable_upgrade_migration: s.on(&t::AUTOPILOT_DISABLE_UPGRADE_MIGRATION),
-        upgrade_version_tag: s.text(&t::AUTOPILOT_UPGRADE_VERSION_TAG),
+        redundancy_zone_tag: s.string(&t::AUTOPILOT_REDUNDANCY_ZONE_TAG),
+        disable_upgrade_migration: s.bool(&t::AUTOPILOT_DISABLE_UPGRADE_MIGRATION),
+        upgrade_version_tag: s.string(&t::AUTOPILOT_UPGRADE_VERSION_TAG),
         ..Autopilot::default()
     }
 }

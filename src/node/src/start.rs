@@ -45,7 +45,7 @@ pub(super) async fn start(
 ) -> Result<Node, StartError> {
     // Checks without side effects.
     let mut warnings = check::check(&plan)?;
-    warnings.extend(certificates::spare_rpc(&mut plan));
+    warnings.extend(certificates::disable_rpc_tls_if_https_only(&mut plan));
     let mut data_dir = datadir::inspect(&plan)?;
     let materials = Materials::load(&plan, &mut warnings)?;
     let tls_rules = TlsRules::of(&plan)?;
@@ -57,7 +57,7 @@ pub(super) async fn start(
     let agent_settings =
         agent::Settings { dns: dns::resolved(&plan).await?, coordinate_pace: agent::coordinate_pace(&plan)? };
     let authority = plan.gateway.as_ref().map(gateway::authority).transpose()?.flatten();
-    warnings.extend(plan.gateway.as_ref().and_then(gateway::without_key));
+    warnings.extend(plan.gateway.as_ref().and_then(gateway::missing_key_warning));
     ports::probe(&plan)?;
 
     // From here on files are written.
@@ -140,7 +140,7 @@ pub(super) async fn start(
         _ => servers.channel(),
     };
     let notice = renewal::start(&shared, &channel);
-    if plan.finds_address {
+    if plan.is_address_detected {
         let follow = address::follow(
             plan.clone(),
             shared.node_id.clone(),
@@ -194,11 +194,11 @@ pub(super) async fn start(
     let api = http::start(&shared, parts).await?;
     let _ = reloader.watches.set(watches::start(plan, api));
 
-    if plan.settings.on(&t::AUTO_RELOAD_CONFIG) {
+    if plan.settings.bool(&t::AUTO_RELOAD_CONFIG) {
         shared.spawn(reload::follow_files(reloader.clone()));
     }
     gossip.set_settings(Arc::new(Rotation::new(reloader.clone(), gossip.members(), channel)));
-    if let Some(path) = plan.settings.some_text(&t::PID_FILE) {
+    if let Some(path) = plan.settings.optional_string(&t::PID_FILE) {
         std::fs::write(&path, format!("{}\n", std::process::id()))
             .map_err(|source| StartError::Io { what: format!("pid_file {path:?} cannot be written"), source })?;
     }
@@ -213,7 +213,7 @@ fn log_start(shared: &Shared, warnings: &[String]) {
     for warning in warnings {
         tracing::warn!(%warning, "check the configuration");
     }
-    tracing::info!(node = %plan.node_name, id = %shared.node_id, datacenter = %plan.datacenter, server = plan.server, gateway = plan.gateway.is_some(), version = version::OURS, "starting");
+    tracing::info!(node = %plan.node_name, id = %shared.node_id, datacenter = %plan.datacenter, server = plan.server, gateway = plan.gateway.is_some(), version = version::CAUSEWAY, "starting");
     if plan.tls.is_none() {
         tracing::warn!("RPC inside the datacenter is not encrypted: create certificates with `causeway tls`");
     }

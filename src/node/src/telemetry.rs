@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use causeway_agent::metrics::names::MetricNames;
-use causeway_agent::metrics::{INTERVAL, Metrics};
+use causeway_agent::metrics::{INTERVAL_SECONDS, Metrics};
 use causeway_config::options::{ConfigError, table as t};
 use causeway_config::plan::{Plan, host_name};
 use causeway_proto::channel::Channel;
@@ -67,12 +67,12 @@ pub fn naming(plan: &Plan) -> Result<MetricNames, ConfigError> {
             || s.error(&t::TELEMETRY_PREFIX_FILTER, format!("holds {text:?}; begin it with + (show) or - (leave out)"));
         MetricNames::rule(&text).ok_or_else(bad)
     };
-    let prefix = s.text(&t::TELEMETRY_METRICS_PREFIX);
+    let prefix = s.string(&t::TELEMETRY_METRICS_PREFIX);
     Ok(MetricNames {
         prefix,
         // Without the host's name, metrics of many machines can be aggregated.
-        host: if s.on(&t::TELEMETRY_DISABLE_HOSTNAME) { String::new() } else { host_name() },
-        default: s.on(&t::TELEMETRY_FILTER_DEFAULT),
+        host: if s.bool(&t::TELEMETRY_DISABLE_HOSTNAME) { String::new() } else { host_name() },
+        default: s.bool(&t::TELEMETRY_FILTER_DEFAULT),
         rules: s.list(&t::TELEMETRY_PREFIX_FILTER).into_iter().map(rule).collect::<Result<_, _>>()?,
     })
 }
@@ -90,8 +90,9 @@ async fn run(
     let mut known = BTreeMap::new();
 
     // Intervals start at multiples of ten seconds, as in Consul.
-    let first = Duration::from_secs(INTERVAL - now() % INTERVAL);
-    let mut ticks = tokio::time::interval_at(tokio::time::Instant::now() + first, Duration::from_secs(INTERVAL));
+    let first = Duration::from_secs(INTERVAL_SECONDS - now() % INTERVAL_SECONDS);
+    let mut ticks =
+        tokio::time::interval_at(tokio::time::Instant::now() + first, Duration::from_secs(INTERVAL_SECONDS));
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
     measure(server.as_ref()).await;
 

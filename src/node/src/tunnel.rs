@@ -45,7 +45,10 @@ pub(super) fn gateways(
         connections.retain(|(addr, _), _| addrs.contains(addr));
         let connection = counter / addrs.len().max(1) % CONNECTIONS_PER_GATEWAY;
         let channel = |addr| {
-            connections.entry((addr, connection)).or_insert_with(|| dialer.separate(addr, Role::Gateway)).clone()
+            connections
+                .entry((addr, connection))
+                .or_insert_with(|| dialer.dedicated_channel(addr, Role::Gateway))
+                .clone()
         };
         addrs.into_iter().map(channel).collect()
     })
@@ -59,7 +62,7 @@ pub(super) fn with_token(gateways: Gateways, acl: Acl) -> Gateways {
 /// Distributes calls to a gateway over several connections, round-robin.
 fn round_robin(dialer: &Dialer, addr: SocketAddr) -> Channel {
     let connections: Arc<[Channel]> =
-        (0..CONNECTIONS_PER_GATEWAY).map(|_| dialer.separate(addr, Role::Gateway)).collect();
+        (0..CONNECTIONS_PER_GATEWAY).map(|_| dialer.dedicated_channel(addr, Role::Gateway)).collect();
     let counter = Arc::new(AtomicUsize::new(0));
     Channel::from_fn(move |request| {
         let connection = connections[counter.fetch_add(1, Ordering::Relaxed) % CONNECTIONS_PER_GATEWAY].clone();

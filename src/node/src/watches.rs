@@ -26,7 +26,7 @@ pub fn start(plan: &Plan, api: Api) -> Watches {
         })
     });
     let watches = Watches::new(send_request, plan.authorities.clone());
-    set(&watches, &plan.watching);
+    set(&watches, &plan.watches);
     watches
 }
 

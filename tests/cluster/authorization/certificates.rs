@@ -18,7 +18,7 @@ use causeway_proto::rejection::Reason;
 use causeway_proto::status::ExportsRequest;
 use causeway_rpc::dial::Dialer;
 use causeway_server::access::acl::authorize::{Need, TABLE};
-use causeway_testkit::harness::{Federation, Node, Part, SOON, causeway, wait};
+use causeway_testkit::harness::{Federation, Node, NodeKind, TEST_TIMEOUT, causeway, wait};
 use http_body_util::{BodyExt, Full};
 use prost::Message;
 use serde_json::json;
@@ -55,7 +55,7 @@ async fn call_with(
         match channel.call(request()).await {
             Ok(response) => break response,
             // A channel gives up connecting after one second.
-            Err(broken) if !broken.sent && began.elapsed() < SOON => {}
+            Err(broken) if !broken.sent && began.elapsed() < TEST_TIMEOUT => {}
             Err(broken) => return (tonic::Code::Unavailable, Reason::Unreachable, broken.to_string(), false),
         }
     };
@@ -74,7 +74,7 @@ async fn call_with(
         }
     }
     let status = status.unwrap_or_else(|| tonic::Status::ok(""));
-    (status.code(), Reason::of(&status), status.message().to_owned(), filtered)
+    (status.code(), Reason::from_status(&status), status.message().to_owned(), filtered)
 }
 
 fn material(federation: &Federation, dir: &Path, of: &str) -> Files {
@@ -199,7 +199,7 @@ async fn every_method_denies_all_alike_and_a_certificate_is_good_for_its_own_alo
 fn listeners_refuse_certificates_of_other_datacenters() {
     let mut federation = Federation::prepare("gates-foreign", 2, 1);
     let https = |node: &Node| json!({"serf_lan": node.serf, "http": node.http, "dns": node.dns, "https": node.wan});
-    federation.configure(|node| if node.part == Part::Agent { json!({ "ports": https(node) }) } else { json!({}) });
+    federation.configure(|node| if node.role == NodeKind::Agent { json!({ "ports": https(node) }) } else { json!({}) });
     federation.nodes.retain(|node| node.dc == "dc1");
     federation.nodes.iter_mut().for_each(Node::start);
     let certs = federation.dir.0.join("certs");
@@ -225,9 +225,9 @@ fn listeners_refuse_certificates_of_other_datacenters() {
             if enters {
                 // The ports open one after the other while the processes start.
                 for port in [server.rpc, gateway.lan] {
-                    wait(&format!("{port} to take the {kind} of {dc}"), SOON, || client.enters(port));
+                    wait(&format!("{port} to take the {kind} of {dc}"), TEST_TIMEOUT, || client.enters(port));
                 }
-                wait(&format!("HTTPS to take the {kind} of {dc}"), SOON, || client.call(agent.wan).map(drop));
+                wait(&format!("HTTPS to take the {kind} of {dc}"), TEST_TIMEOUT, || client.call(agent.wan).map(drop));
             } else {
                 let entered = [client.enters(server.rpc), client.enters(gateway.lan), client.call(agent.wan).map(drop)];
                 assert!(entered.iter().all(Result::is_err), "{kind} of {dc}: {entered:?}");

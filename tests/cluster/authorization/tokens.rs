@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use causeway_testkit::harness::{Federation, Node, Part, SOON, causeway, http, wait};
+use causeway_testkit::harness::{Federation, Node, NodeKind, TEST_TIMEOUT, causeway, http, wait};
 use serde_json::{Value, json};
 
 use super::start_datacenter;
@@ -32,16 +32,16 @@ fn old_keys_of_access_control_mean_what_they_meant() {
         node.start();
     }
     let server = federation.node("dc1-server-1");
-    wait("the token of acl_master_token", SOON, || get(server, "/v1/acl/tokens", root).ok().map(drop));
+    wait("the token of acl_master_token", TEST_TIMEOUT, || get(server, "/v1/acl/tokens", root).ok().map(drop));
     assert_eq!(server.request("PUT", "/v1/acl/bootstrap", "", "").code, 403, "nobody makes another one");
 
-    federation.agent("dc1").serves(root);
+    federation.agent("dc1").wait_until_serving(root);
     for node in [server, federation.agent("dc1")] {
         assert!(lacks(&get(node, "/v1/kv/a", ""), "key:read", "a"), "acl_default_policy");
         assert_eq!(get(node, "/v1/agent/self", mend).code, 200, "acl_agent_master_token");
         assert_eq!(get(node, "/v1/acl/tokens", mend).code, 403);
     }
-    wait("the node by acl_agent_token", SOON, || {
+    wait("the node by acl_agent_token", TEST_TIMEOUT, || {
         let found = get(server, "/v1/catalog/node/dc1-agent", root).json()?;
         if found["Node"]["TaggedAddresses"]["lan_ipv4"].is_string() { Ok(()) } else { Err(found.to_string()) }
     });
@@ -78,7 +78,7 @@ fn tokens_of_the_agent_are_taken_up_by_a_reload_and_those_set_by_hand_are_kept()
     reload();
     assert_eq!(get(agent, "/v1/kv/a?raw", "").text(), "v", "the default token of the file");
     assert_eq!(get(agent, "/v1/agent/self", mend).code, 200, "the recovery token of the file");
-    wait("the agent's node, by its token", SOON, || {
+    wait("the agent's node, by its token", TEST_TIMEOUT, || {
         let found = get(server, "/v1/catalog/node/dc1-agent", &root).json()?;
         if found["Node"]["TaggedAddresses"]["lan_ipv4"].is_string() { Ok(()) } else { Err(found.to_string()) }
     });
@@ -117,7 +117,7 @@ fn tokens_of_the_agent_are_taken_up_by_a_reload_and_those_set_by_hand_are_kept()
     node.kill();
     node.start();
     let agent = federation.agent("dc1");
-    wait("the token over a restart", SOON, || agent.request("PUT", "/v1/kv/a", "", "z").ok().map(drop));
+    wait("the token over a restart", TEST_TIMEOUT, || agent.request("PUT", "/v1/kv/a", "", "z").ok().map(drop));
 
     for node in &federation.nodes {
         for secret in [&root, &first, &second, &mend.to_owned()] {
@@ -133,7 +133,7 @@ fn who_waits_ends_with_the_token_and_no_check_is_taken_over() {
     let server = federation.node("dc1-server-1");
     let agent = federation.agent("dc1");
     let register = |token: &str, body: &str| agent.request("PUT", "/v1/agent/service/register", token, body);
-    wait("the agent", SOON, || {
+    wait("the agent", TEST_TIMEOUT, || {
         register(&root, r#"{"Name":"db","Check":{"CheckID":"db-check","TTL":"90s","Status":"critical"}}"#)
             .ok()
             .map(drop)
@@ -161,11 +161,12 @@ fn who_waits_ends_with_the_token_and_no_check_is_taken_over() {
     let rules = "agent_prefix \"\" { policy = \"read\" } event_prefix \"\" { policy = \"write\" } service \"db\" { policy = \"read\" } node_prefix \"\" { policy = \"read\" }";
     let (id, waiting) = token(server, &root, "waiting", rules, &json!({}));
     agent.request("PUT", "/v1/event/fire/x", &waiting, "").ok().unwrap();
-    let index =
-        wait("the event", SOON, || match get(agent, "/v1/event/list", &waiting).ok()?.header("x-consul-index") {
+    let index = wait("the event", TEST_TIMEOUT, || {
+        match get(agent, "/v1/event/list", &waiting).ok()?.header("x-consul-index") {
             Some(index) if index != "1" => Ok(index.to_owned()),
             other => Err(format!("{other:?}")),
-        });
+        }
+    });
     let shown = get(agent, "/v1/agent/service/db", &waiting);
     let hash = shown.header("x-consul-contenthash").unwrap().to_owned();
     let paths = [
@@ -183,9 +184,11 @@ fn who_waits_ends_with_the_token_and_no_check_is_taken_over() {
             std::thread::spawn(move || http::request_with(port, "GET", &path, &[("X-Consul-Token", &secret)], b""))
         })
         .collect();
-    wait("all three at the agent", SOON, || match agent.log().matches("blocking query started").count() - before {
-        3.. => Ok(()),
-        n => Err(format!("{n} of 3")),
+    wait("all three at the agent", TEST_TIMEOUT, || {
+        match agent.log().matches("blocking query started").count() - before {
+            3.. => Ok(()),
+            n => Err(format!("{n} of 3")),
+        }
     });
     assert_eq!(server.request("DELETE", &format!("/v1/acl/token/{id}"), &root, "").text(), "true");
 
@@ -349,5 +352,5 @@ fn no_secret_is_in_logs_metrics_errors_archives_or_pages() {
             }
         }
     }
-    assert!(federation.nodes.iter().any(|node| node.part == Part::Agent));
+    assert!(federation.nodes.iter().any(|node| node.role == NodeKind::Agent));
 }

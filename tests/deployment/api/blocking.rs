@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use causeway_testkit::harness::http::Answer;
-use causeway_testkit::harness::{SOON, wait};
+use causeway_testkit::harness::{TEST_TIMEOUT, wait};
 use serde_json::json;
 
 use crate::fixture::{Deployment, Machine, succeeded};
@@ -22,7 +22,7 @@ fn assert_waits(machine: &Machine, token: &str, path: &str, index: u64, seconds:
 fn woken_by(machine: &Machine, token: &str, path: &str, index: u64, change: impl Fn()) -> Answer {
     thread::scope(|scope| {
         let query = scope.spawn(|| machine.get(&format!("{path}&index={index}&wait=10m"), token));
-        wait("the query to wake", SOON, || {
+        wait("the query to wake", TEST_TIMEOUT, || {
             change();
             query.is_finished().then_some(()).ok_or_else(|| format!("{path} still waits"))
         });
@@ -79,7 +79,7 @@ fn follow_a_failover(deployment: &Deployment, token: &str) {
     let mut highest = agent.get(path, token).index();
     for (healthy, node) in [(false, "dc2-agent"), (true, "dc1-agent")] {
         agent.set_healthy("web", healthy);
-        wait(node, SOON, || {
+        wait(node, TEST_TIMEOUT, || {
             let answer = agent.get(&format!("{path}&index={highest}&wait=10m"), token);
             highest = highest.max(answer.index());
             (answer.json()?[0]["Node"]["Node"] == node).then_some(()).ok_or_else(|| answer.text())
@@ -96,7 +96,8 @@ fn clients_follow_a_restore_and_a_failover_and_a_wiped_server_registers_itself()
     let token = &deployment.token("dc1");
     let put = |value: &str| drop(server.put("/v1/kv/k", token, value).ok().unwrap());
     let change = || put(&format!("{:?}", Instant::now()));
-    let restore = || wait("the restore", SOON, || succeeded(&server.cli(&["snapshot", "restore", "saved.snap"])));
+    let restore =
+        || wait("the restore", TEST_TIMEOUT, || succeeded(&server.cli(&["snapshot", "restore", "saved.snap"])));
 
     put("saved");
     server.run(&["snapshot", "save", "saved.snap"]);
@@ -123,7 +124,7 @@ fn clients_follow_a_restore_and_a_failover_and_a_wiped_server_registers_itself()
     fs::remove_dir_all(server.config_dir.join("data")).unwrap();
     server.start();
     restore();
-    wait("the server's own node", SOON, || {
+    wait("the server's own node", TEST_TIMEOUT, || {
         let id = server.get("/v1/agent/self", token).json()?["Config"]["NodeID"].clone();
         let node = server.get("/v1/catalog/node/dc3-server-1", token).json()?;
         let is_current = node["Node"]["ID"] == id && node["Services"]["consul"]["Service"] == json!("consul");

@@ -4,7 +4,7 @@ use std::net::TcpStream;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use causeway_testkit::harness::{SOON, wait};
+use causeway_testkit::harness::{TEST_TIMEOUT, wait};
 use http::{Request, Response};
 use http_body_util::{BodyExt, Full};
 use hyper::client::conn::http2::{self, SendRequest};
@@ -55,7 +55,7 @@ impl Client {
             request = request.header(*name, *value);
         }
         let request = request.body(Full::from(body.to_owned())).unwrap();
-        let response = tokio::time::timeout(SOON, self.0.clone().send_request(request)).await.unwrap().unwrap();
+        let response = tokio::time::timeout(TEST_TIMEOUT, self.0.clone().send_request(request)).await.unwrap().unwrap();
         let (head, body) = response.into_parts();
         Response::from_parts(head, String::from_utf8_lossy(&body.collect().await.unwrap().to_bytes()).into_owned())
     }
@@ -101,7 +101,7 @@ fn streams_share_a_connection_within_permissions_and_limits() {
     let _too_many: Vec<TcpStream> = (0..CONNECTIONS + 10).map(|_| connect()).collect();
     let scraper = [operator[0], ("accept", "application/openmetrics-text; version=0.0.1,*/*;q=0.1")];
     let setting = "limits.http_max_conns_per_client";
-    wait("dropped connections to be counted and logged", SOON, || {
+    wait("dropped connections to be counted and logged", TEST_TIMEOUT, || {
         let metrics = runtime.block_on(client.send("GET", "localhost/v1/agent/metrics", &scraper, "")).into_body();
         let counts = |line: &str| line.starts_with("causeway_connections_dropped_total{") && line.contains(setting);
         (metrics.lines().any(counts) && server.log().contains(setting)).then_some(()).ok_or(metrics)

@@ -5,7 +5,7 @@ use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpStream};
 use std::sync::Arc;
 
-use causeway_testkit::harness::{SOON, wait};
+use causeway_testkit::harness::{TEST_TIMEOUT, wait};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
@@ -43,7 +43,7 @@ fn answers_without_certificate(deployment: &Deployment, machine: &Machine) -> bo
     let tls = ClientConnection::new(Arc::new(config), ServerName::try_from("gateway.old.consul").unwrap()).unwrap();
 
     let tcp = machine.within(|| TcpStream::connect((machine.address, 8303))).unwrap();
-    tcp.set_read_timeout(Some(SOON)).unwrap();
+    tcp.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
     let (mut stream, mut frame) = (StreamOwned::new(tls, tcp), [0; 9]);
     let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
     stream.write_all(preface).is_ok() && stream.read_exact(&mut frame).is_ok() && frame[3] == 4
@@ -68,13 +68,16 @@ fn tokens_exports_and_certificates_protect_a_consul_datacenter() {
     let password = "/v1/kv/secret/password?dc=old&raw";
     let app = deployment.create_token(r#"key_prefix "app/" { policy = "read" }"#);
     for caller in [deployment.agent("dc1"), deployment.agent("dc2")] {
-        assert_eq!(wait("the Consul datacenter", SOON, || caller.get(password, &management).ok()).text(), "hunter2");
+        assert_eq!(
+            wait("the Consul datacenter", TEST_TIMEOUT, || caller.get(password, &management).ok()).text(),
+            "hunter2"
+        );
         for token in ["", "11111111-2222-4333-8444-555555555555", &app.secret, &deployment.token("dc2")] {
             assert_eq!(caller.get(password, token).code, 403, "{} with {token:?}", caller.name);
         }
         let seen = caller.get("/v1/kv/?recurse&dc=old", &app.secret).json().unwrap();
         assert_eq!((seen.as_array().unwrap().len(), &seen[0]["Key"]), (1, &json!("app/a")));
-        wait("DNS to find Consul's service", SOON, || caller.resolve("mail.service.old.consul"));
+        wait("DNS to find Consul's service", TEST_TIMEOUT, || caller.resolve("mail.service.old.consul"));
     }
 
     assert!(!answers_without_certificate(&deployment, gateway));
@@ -89,14 +92,14 @@ fn tokens_exports_and_certificates_protect_a_consul_datacenter() {
     // Revocations reach reads, and views that are already open.
     let dc1 = deployment.server("dc1");
     dc1.run(&["acl", "token", "delete", "-id", &app.accessor]);
-    wait("the deleted token to be refused", SOON, || match dc1.get("/v1/kv/app/a?dc=old", &app.secret).code {
+    wait("the deleted token to be refused", TEST_TIMEOUT, || match dc1.get("/v1/kv/app/a?dc=old", &app.secret).code {
         403 => Ok(()),
         code => Err(code.to_string()),
     });
-    wait("DNS to find the exported service", SOON, || caller.resolve("mail.service.old.consul"));
+    wait("DNS to find the exported service", TEST_TIMEOUT, || caller.resolve("mail.service.old.consul"));
 
     dc1.run(&["acl", "policy", "update", "-name", "dns", "-valid-datacenter", "dc1"]);
-    wait("DNS to lose Consul's service", SOON, || {
+    wait("DNS to lose Consul's service", TEST_TIMEOUT, || {
         let reply = caller.dig("mail.service.old.consul", hickory_proto::rr::RecordType::A)?;
         if reply.answers.is_empty() { Ok(()) } else { Err(format!("{reply:?}")) }
     });

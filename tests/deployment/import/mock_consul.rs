@@ -7,7 +7,7 @@ use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use causeway_testkit::harness::SOON;
+use causeway_testkit::harness::TEST_TIMEOUT;
 use serde_json::{Value, json};
 
 use crate::fixture::Machine;
@@ -81,7 +81,7 @@ impl Drop for MockConsul {
 }
 
 fn respond(mut stream: &TcpStream, state: &Mutex<State>) -> std::io::Result<()> {
-    stream.set_read_timeout(Some(SOON))?;
+    stream.set_read_timeout(Some(TEST_TIMEOUT))?;
     let head: Vec<String> =
         BufReader::new(stream).lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
     let target = head.first().and_then(|line| line.split(' ').nth(1)).unwrap_or_default();

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use causeway_testkit::harness::{Dir, Node, Part, SOON, wait};
+use causeway_testkit::harness::{Dir, Node, NodeKind, TEST_TIMEOUT, wait};
 use serde_json::{Value, json};
 
 use crate::fixture::Deployment;
@@ -54,7 +54,7 @@ pub(super) fn registrations_are_taken_over_with_their_tokens(deployment: &Deploy
 
     agent.write_config("zz-data.json", &json!({"data_dir": data}));
     agent.start();
-    wait("Consul's service to pass in the catalog", SOON, || {
+    wait("Consul's service to pass in the catalog", TEST_TIMEOUT, || {
         let found = deployment.server("dc2").get("/v1/health/service/api?passing&tag=v1", &management).json()?;
         if found[0]["Service"]["Port"] == 81 { Ok(()) } else { Err(found.to_string()) }
     });
@@ -62,7 +62,7 @@ pub(super) fn registrations_are_taken_over_with_their_tokens(deployment: &Deploy
     assert_eq!(agent.put("/v1/agent/service/deregister/api-1", &management, "").code, 200);
     agent.kill();
     agent.start();
-    let services = wait("the agent's services", SOON, || agent.get("/v1/agent/services", &management).json());
+    let services = wait("the agent's services", TEST_TIMEOUT, || agent.get("/v1/agent/services", &management).json());
     assert!(services["web"].is_object() && services["api-1"].is_null(), "{services}");
     assert_eq!(files(&data), before);
 }
@@ -72,7 +72,7 @@ pub(super) fn registrations_are_taken_over_with_their_tokens(deployment: &Deploy
 fn the_files_of_a_real_consul_agent_are_read_and_kept() {
     let consul = causeway_testkit::harness::consul();
     let dir = Dir::new("takeover");
-    let mut node = Node::new("agent", "dc1", Part::Agent, &dir.0);
+    let mut node = Node::new("agent", "dc1", NodeKind::Agent, &dir.0);
     let data = node.dir.join("data");
     let ports = json!({"http": node.http, "dns": node.dns, "serf_lan": node.serf});
     node.write_config(&json!({"node_name": "agent", "data_dir": data, "bind_addr": "127.0.0.1", "ports": ports}));
@@ -80,7 +80,7 @@ fn the_files_of_a_real_consul_agent_are_read_and_kept() {
     node.start_consul(&consul, "warn");
     let probe = json!({"HTTP": format!("http://127.0.0.1:{}/", node.http), "Interval": "1h", "Header": {"A": ["b"]}});
     let service = json!({"Name": "api", "Port": 81, "Meta": {"a": "b"}, "Checks": [{"TTL": "1h"}, probe]});
-    wait("Consul to register", SOON, || node.put("/v1/agent/service/register", &service.to_string()).ok());
+    wait("Consul to register", TEST_TIMEOUT, || node.put("/v1/agent/service/register", &service.to_string()).ok());
     for path in ["/v1/agent/check/warn/service:api:1?note=slow", "/v1/agent/maintenance?enable=true&reason=disk"] {
         assert_eq!(node.put(path, "").code, 200, "{path}");
     }
@@ -88,7 +88,7 @@ fn the_files_of_a_real_consul_agent_are_read_and_kept() {
     let before = files(&data);
 
     node.start();
-    let checks = wait("the agent's checks", SOON, || node.get("/v1/agent/checks").json());
+    let checks = wait("the agent's checks", TEST_TIMEOUT, || node.get("/v1/agent/checks").json());
     assert_eq!([&checks["service:api:1"]["Status"], &checks["service:api:1"]["Output"]], ["warning", "slow"]);
     assert_eq!([&checks["service:api:2"]["Type"], &checks["_node_maintenance"]["Notes"]], ["http", "disk"]);
     assert_eq!(node.get("/v1/agent/services").json().unwrap()["api"]["Meta"]["a"], "b");

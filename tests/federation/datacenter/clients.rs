@@ -194,7 +194,7 @@ impl Datacenter {
         }
         let wall_ns = self.wall_ms(at) * 1_000_000;
         let Some(server) = &mut self.hosts[at].server else { return };
-        let now_ms = server.clock.tell(wall_ns, self.start + self.now) / 1_000_000;
+        let now_ms = server.clock.unix_ns(wall_ns, self.start + self.now) / 1_000_000;
         let state = server.store.state();
         for token in self.tokens.iter().filter(|token| tokens::opens(&state, **token)) {
             if tokens::is_valid(&state, *token, now_ms) {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use causeway_gossip::retry_join::{JoinSchedule, LONGEST_PAUSE};
+use causeway_gossip::retry_join::{JoinSchedule, MAX_RETRY_DELAY};
 use causeway_server::feature;
 use causeway_testkit::raft_model::Image;
 use rand::RngExt;
@@ -80,7 +80,7 @@ impl Datacenter {
         let server = (at < SERVER_COUNT).then(|| self.server(&identity, clock_offset, disk));
         let host = &mut self.hosts[at];
         (host.gossip, host.members_changed, host.server, host.up, host.paused) = (gossip, true, server, true, self.now);
-        host.joins = JoinSchedule::new(LONGEST_PAUSE, 0);
+        host.joins = JoinSchedule::new(MAX_RETRY_DELAY, 0);
         host.incarnation += 1;
         let incarnation = host.incarnation;
         self.event(format_args!("{} starts", identity.name));

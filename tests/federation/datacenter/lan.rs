@@ -134,7 +134,7 @@ impl Datacenter {
         let has_joined = answered > 0 || targets.is_empty();
         let members = self.hosts[at].gossip.members();
         let random = self.rng.random();
-        let delay = self.hosts[at].joins.pause(has_joined, &members, random);
+        let delay = self.hosts[at].joins.next_delay(has_joined, &members, random);
         self.push(delay.expect("attempts are unlimited"), DatacenterEvent::Join { at, incarnation });
     }
 

@@ -16,7 +16,7 @@ use causeway_server::leader::peers::{self, Bootstrap, Candidate, Change, Configu
 use causeway_server::leader::reconcile::{self, CatalogNode, SERF_HEALTH};
 use causeway_server::store::State;
 use causeway_server::store::autopilot::defaults;
-use causeway_testkit::raft_model::{LEASE, Members};
+use causeway_testkit::raft_model::{LEASE_DURATION, Members};
 use rand::RngExt;
 
 use super::{Datacenter, DatacenterEvent, HOST_COUNT, SERVER_COUNT, Server};
@@ -111,7 +111,7 @@ impl Datacenter {
             return;
         }
         if let Some(server) = self.hosts[at].server.as_mut().filter(|server| server.raft.members().voters.is_empty()) {
-            server.raft.found(now, voters);
+            server.raft.bootstrap(now, voters);
             self.event(format_args!("server {at} begins a cluster"));
             self.drive_raft(at);
         }
@@ -154,8 +154,8 @@ impl Datacenter {
                 report,
             }
         });
-        let leader = LeaderState { id: own as u64, term, last, lease: LEASE, unix_ms };
-        leader_term.health.note(now, leader, &config, &seen.collect::<Vec<_>>());
+        let leader = LeaderState { id: own as u64, term, last, lease: LEASE_DURATION, unix_ms };
+        leader_term.health.record_health(now, leader, &config, &seen.collect::<Vec<_>>());
         let configuration = Configuration {
             voters: members.voters.iter().map(|id| *id as u64).collect(),
             is_joint: false,

@@ -86,7 +86,7 @@ impl Datacenter {
                         Event::LockDelay { .. } => server.delayed_by = Some(index),
                         _ => {}
                     }
-                    server.expiry.note(self.start + self.now, event);
+                    server.expiry.apply_event(self.start + self.now, event);
                 }
                 if let Some(Kind::Kv(request)) = &command.command
                     && request.key == LOCK_KEY
@@ -130,10 +130,10 @@ impl Datacenter {
 
         self.check_store(at);
         let Some(server) = &mut self.hosts[at].server else { return };
-        if server.raft.kept() > self.max_log_entries && server.raft.applied() == index {
+        if server.raft.log_length() > self.max_log_entries && server.raft.applied() == index {
             let mut state = Vec::new();
             Store::write_snapshot(&server.store.state(), &mut state).expect("memory takes a snapshot");
-            server.raft.shorten(state);
+            server.raft.compact(state);
         }
     }
 
@@ -177,7 +177,7 @@ impl Datacenter {
         let ms = |time: Duration| time.as_millis() as u64 + 1;
         let Some(server) = &mut self.hosts[at].server else { return };
         let call = Call { leader: (term, leader as u64), sent: ms(sent), came: ms(self.now), committed };
-        server.current = server.staleness.heard(call, server.raft.applied());
+        server.current = server.staleness.record_call(call, server.raft.applied());
         let Some(current_ms) = server.current else { return };
         let then = Duration::from_millis(current_ms).saturating_sub(MIN_NETWORK_DELAY);
         let before = self.acknowledged.partition_point(|(at, _)| *at < then);

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use causeway_proto::acl::Token;
 use causeway_proto::command::Command;
-use causeway_proto::member::take_derived;
-use causeway_server::access::acl::copies::are_as_before;
+use causeway_proto::member::servers_accept_derived_tokens;
+use causeway_server::access::acl::copies::have_legacy_secrets;
 use causeway_server::feature;
 use causeway_server::store::State;
 
@@ -19,7 +19,8 @@ impl Datacenter {
         let host = &self.hosts[leader];
         let server = host.server.as_ref()?;
         // Servers of the first release look up tokens by their secrets only.
-        let derived = take_derived(&host.gossip.members()) && !are_as_before(&server.store.state());
+        let derived =
+            servers_accept_derived_tokens(&host.gossip.members()) && !have_legacy_secrets(&server.store.state());
         let term = server.raft.term();
         self.request_count += 1;
         self.token_request =

@@ -127,7 +127,7 @@ pub struct LimitTarget {
 
 impl LimitTarget {
     /// dc2, linked with dc1, for a test that runs beside others.
-    pub fn new(federation: &Arc<Federation>, two: &Site, rogue: Rogue, silent: &Silent) -> Self {
+    pub fn new(federation: &Arc<Federation>, two: &TestDatacenter, rogue: Rogue, silent: &Silent) -> Self {
         Self {
             federation: Arc::clone(federation),
             datacenter: "dc2",
@@ -197,7 +197,7 @@ fn prepare(peer: &Peer, limit: &str) {
 
 /// Calls the greedy datacenter, and records a refusal.
 async fn call(agent: Channel, path: &'static str, to: String, refusals: Arc<Mutex<Vec<String>>>) {
-    if let Err((_, reason)) = ask(&agent, path, &to, &[0; 5][..]).await {
+    if let Err((_, reason)) = send_request(&agent, path, &to, &[0; 5][..]).await {
         refusals.lock().unwrap().push(reason);
     }
 }
@@ -254,7 +254,7 @@ async fn use_up(limit: &'static str, prey: LimitTarget, refusals: Arc<Mutex<Vec<
         if linked_again.as_ref().unwrap_or(&prey.rogue).conn().close_reason().is_some() {
             let peer = Peer::dial(&material, own, prey.datacenter, prey.gateway).await;
             prepare(&peer, limit);
-            peer.tell(vec![record(own, &peer.gateway, 1)]).await;
+            peer.send_records(vec![record(own, &peer.gateway, 1)]).await;
             linked_again = Some(peer);
         }
         let rogue = linked_again.as_ref().unwrap_or(&prey.rogue);
@@ -315,22 +315,22 @@ async fn use_up(limit: &'static str, prey: LimitTarget, refusals: Arc<Mutex<Vec<
                     notices: (0..16).map(forged).collect(),
                     ..GossipFrame::default()
                 };
-                rogue.say(FRAME, &frame.encode_to_vec()).await;
+                rogue.send_message(FRAME, &frame.encode_to_vec()).await;
                 None
             }
             "gossip_records" => {
                 // Names of its own, since those of others need newer records.
-                rogue.tell((0..2000).map(|n| record(&format!("{own}-{n}"), "g", turn)).collect()).await;
+                rogue.send_records((0..2000).map(|n| record(&format!("{own}-{n}"), "g", turn)).collect()).await;
                 None
             }
             "gossip_frame" => {
-                rogue.say(FRAME, &vec![0; 4 << 20]).await;
+                rogue.send_message(FRAME, &vec![0; 4 << 20]).await;
                 None
             }
             "gossip_record" | "gossip_bytes" => {
                 let length = if limit == "gossip_record" { 64 << 10 } else { 3 << 20 };
                 let neighbours = vec!["x".repeat(length)];
-                rogue.tell(vec![GatewayRecord { neighbours, ..record(own, "long", turn) }]).await;
+                rogue.send_records(vec![GatewayRecord { neighbours, ..record(own, "long", turn) }]).await;
                 None
             }
             "dials" => {
@@ -339,12 +339,12 @@ async fn use_up(limit: &'static str, prey: LimitTarget, refusals: Arc<Mutex<Vec<
                     let gateways = vec![Gateway { name: format!("g{n}"), addresses }];
                     GatewayRecord { gateways, ..record(own, &format!("g{n}"), turn) }
                 };
-                rogue.tell((1..=8).map(made_up).collect()).await;
+                rogue.send_records((1..=8).map(made_up).collect()).await;
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 None
             }
             "doctor" => {
-                rogue.say(EXAMINE, &[&[9][..], &turn.to_le_bytes()].concat()).await;
+                rogue.send_message(EXAMINE, &[&[9][..], &turn.to_le_bytes()].concat()).await;
                 None
             }
             "links" => {

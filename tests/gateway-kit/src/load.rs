@@ -40,8 +40,7 @@ pub struct Figures {
 }
 
 /// Longer stalls excuse lost links.
-// rename-later: MAX_HARMLESS_STALL
-pub const STILL: Duration = Duration::from_millis(500);
+pub const MAX_HARMLESS_STALL: Duration = Duration::from_millis(500);
 
 impl Load {
     pub fn start(channels: Vec<(Channel, &'static str)>, every: Duration) -> Self {
@@ -92,7 +91,7 @@ impl Figures {
     #[track_caller]
     pub fn assert_no_failures(&self) {
         assert!(
-            self.failed.is_empty() || self.longest_stall > STILL,
+            self.failed.is_empty() || self.longest_stall > MAX_HARMLESS_STALL,
             "{} of {} calls failed: {:#?}",
             self.failed.len(),
             self.took.len(),
@@ -103,7 +102,10 @@ impl Figures {
     /// Asserts that the link survived: the number of handshakes is still the one from before the calls.
     #[track_caller]
     pub fn assert_same_link(&self, wan: &Wan, handshakes: usize) {
-        assert!(wan.handshakes() == handshakes || self.longest_stall > STILL, "a connection was begun anew");
+        assert!(
+            wan.handshakes() == handshakes || self.longest_stall > MAX_HARMLESS_STALL,
+            "a connection was begun anew"
+        );
     }
 
     /// Latency at this percentile.
@@ -113,43 +115,43 @@ impl Figures {
 }
 
 /// dc1 dials dc2 through an emulator with these conditions. There is no other path.
-pub async fn through(conditions: impl FnOnce(&Wan)) -> (Federation, Wan, Site, Site) {
+pub async fn through(conditions: impl FnOnce(&Wan)) -> (Federation, Wan, TestDatacenter, TestDatacenter) {
     let federation = Federation::new(&["dc1", "dc2"]);
     let two = federation.hub().await;
     let wan = Wan::to(two.addr()).await;
     conditions(&wan);
-    let one = federation.site("dc1").outbound_only().dials(&[wan.addr]).start().await;
+    let one = federation.datacenter("dc1").outbound_only().dials(&[wan.addr]).start().await;
     one.linked("dc2").await;
     (federation, wan, one, two)
 }
 
 /// dc1 and dc2 are linked at a round trip of [`RTT`]. Both gateways show the link.
-pub async fn pair() -> (Federation, Wan, Site, Site) {
+pub async fn pair() -> (Federation, Wan, TestDatacenter, TestDatacenter) {
     let (federation, wan, one, two) = through(|wan| wan.delay(RTT / 2, Duration::ZERO)).await;
     two.linked("dc1").await;
     (federation, wan, one, two)
 }
 
 /// As [`pair`], for tests that count handshakes: on a busy machine TCP may win, and QUIC is then dialled again seconds later.
-pub async fn pair_over_quic() -> (Federation, Wan, Site, Site) {
+pub async fn pair_over_quic() -> (Federation, Wan, TestDatacenter, TestDatacenter) {
     let (federation, wan, one, two) = pair().await;
     until("a link over QUIC", || one.path("dc2") == "quic").await;
     (federation, wan, one, two)
 }
 
 /// dc1 and dc2 have a single link, for tests that count calls: with a standby link, an unanswered call is sent over both.
-pub async fn one_link() -> (Federation, Wan, Site, Site) {
+pub async fn one_link() -> (Federation, Wan, TestDatacenter, TestDatacenter) {
     let (federation, wan, one, two) = through(|wan| wan.block_tcp(true)).await;
     two.linked("dc1").await;
     (federation, wan, one, two)
 }
 
 /// Waits until both gateways have a standby TCP link beside the QUIC link.
-pub async fn standby(one: &Site, two: &Site) {
-    let up = |from: &Site, to: &Site| from.is_up(&to.plan.config.node_name, "tcp");
+pub async fn standby(one: &TestDatacenter, two: &TestDatacenter) {
+    let up = |from: &TestDatacenter, to: &TestDatacenter| from.is_up(&to.plan.config.node_name, "tcp");
     until("a TCP link that stands by", || up(one, two) && up(two, one)).await;
 }
 
-pub fn both(one: &Site, two: &Site) -> Vec<(Channel, &'static str)> {
+pub fn both(one: &TestDatacenter, two: &TestDatacenter) -> Vec<(Channel, &'static str)> {
     vec![(one.channel(), "dc2"), (two.channel(), "dc1")]
 }

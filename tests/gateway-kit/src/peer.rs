@@ -160,22 +160,20 @@ impl Peer {
     }
 
     /// Sends records in one gossip frame, and waits until the other end has received it.
-    // rename-later: send_records
-    pub async fn tell(&self, sites: Vec<GatewayRecord>) {
+    pub async fn send_records(&self, sites: Vec<GatewayRecord>) {
         let frame = GossipFrame {
             from_datacenter: self.datacenter.clone(),
             from_gateway: self.gateway.clone(),
-            sites,
+            records: sites,
             ..GossipFrame::default()
         };
         let frame = frame.encode_to_vec();
         self.told.lock().unwrap().clone_from(&frame);
-        self.say(FRAME, &frame).await;
+        self.send_message(FRAME, &frame).await;
     }
 
     /// Sends any bytes on a unidirectional stream, and waits until the other end has received or refused them or closed the connection.
-    // rename-later: send_message
-    pub async fn say(&self, tag: u8, body: &[u8]) {
+    pub async fn send_message(&self, tag: u8, body: &[u8]) {
         send_uni(&self.conn(), tag, body).await;
     }
 
@@ -223,8 +221,7 @@ impl Peer {
     }
 
     /// Whether these bytes were received in any form.
-    // rename-later: has_received
-    pub fn has_heard(&self, text: &[u8]) -> bool {
+    pub fn has_received(&self, text: &[u8]) -> bool {
         let has = |heard: &Heard| heard.lock().unwrap().iter().any(|bytes| holds(bytes, text));
         has(&self.streams) || has(&self.rest)
     }

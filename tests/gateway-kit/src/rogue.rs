@@ -12,7 +12,7 @@ use tokio::net::{TcpListener, UdpSocket};
 use tokio::task::JoinHandle;
 
 pub use crate::peer::{FRAME, Peer, record};
-use crate::support::{Federation, Site};
+use crate::support::{Federation, TestDatacenter};
 
 /// First bytes of unidirectional streams.
 pub const EXAMINE: u8 = 4;
@@ -38,15 +38,15 @@ impl DerefMut for Rogue {
 
 impl Rogue {
     /// Connects and sends nothing yet.
-    pub async fn dial(federation: &Federation, datacenter: &str, to: &Site) -> Self {
+    pub async fn dial(federation: &Federation, datacenter: &str, to: &TestDatacenter) -> Self {
         let own = &to.plan.config.datacenter;
         Self(Peer::dial(&federation.material(datacenter), datacenter, own, to.addr()).await)
     }
 
     /// Connects and sends its record, as a gateway does.
-    pub async fn link(federation: &Federation, datacenter: &str, to: &Site) -> Self {
+    pub async fn link(federation: &Federation, datacenter: &str, to: &TestDatacenter) -> Self {
         let rogue = Self::dial(federation, datacenter, to).await;
-        rogue.tell(vec![rogue.record()]).await;
+        rogue.send_records(vec![rogue.record()]).await;
         to.linked(datacenter).await;
         rogue
     }
@@ -80,7 +80,7 @@ pub async fn eventually(what: &str, mut so: impl FnMut() -> bool) {
             step = (step * 5 / 4).min(Duration::from_millis(250));
         }
     };
-    tokio::time::timeout(crate::support::SOON, wait).await.unwrap_or_else(|_| panic!("never: {what}"));
+    tokio::time::timeout(crate::support::TEST_TIMEOUT, wait).await.unwrap_or_else(|_| panic!("never: {what}"));
 }
 
 /// Accepts traffic on one port of every loopback address, over UDP and TCP, and never answers.

@@ -4,7 +4,7 @@
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use causeway_proto::federation::v1::SiteState;
+use causeway_proto::federation::v1::GatewayState;
 use http_body_util::BodyExt;
 use tokio_util::sync::CancellationToken;
 
@@ -41,7 +41,7 @@ pub async fn addresses_change(times: u8) -> Figures {
     let load = Load::start(both(&one, &two), ms(20));
     for turn in 0..times {
         pass(ms(700)).await;
-        wan.move_to([127, 0, 0, 2 + turn % 3].into());
+        wan.set_source([127, 0, 0, 2 + turn % 3].into());
     }
     pass(ms(1000)).await;
     let figures = load.end().await;
@@ -61,14 +61,14 @@ pub async fn blackout() -> Figures {
         pass(ms(3000)).await;
         wan.blackout(false);
     };
-    tokio::join!(one.state("dc2", Some(SiteState::Unreachable), SOON), light);
+    tokio::join!(one.state("dc2", Some(GatewayState::Unreachable), TEST_TIMEOUT), light);
     one.linked("dc2").await;
     pass(ms(1500)).await;
 
     let figures = load.end().await;
     // Numbers from the far end's buffers come first.
     for _ in 0..50 {
-        let frame = tokio::time::timeout(SOON, view.frame()).await.expect("the view hangs");
+        let frame = tokio::time::timeout(TEST_TIMEOUT, view.frame()).await.expect("the view hangs");
         assert!(frame.expect("the view ended").unwrap().is_data(), "the view broke");
     }
     figures
@@ -122,7 +122,7 @@ pub async fn beside_transfers(time: Duration) -> Figures {
     let stopped = stop.clone();
     let bulk = tokio::spawn(async move {
         while !stopped.is_cancelled() {
-            ask(&channel, GET, "dc2", vec![7; 1 << 20]).await.unwrap();
+            send_request(&channel, GET, "dc2", vec![7; 1 << 20]).await.unwrap();
         }
     });
     let load = Load::start(both(&one, &two), ms(20));
@@ -139,7 +139,7 @@ pub async fn gateway_killed() -> Figures {
     let mut far = Vec::new();
     for name in ["a", "b"] {
         let datacenter = federation
-            .site("dc2")
+            .datacenter("dc2")
             .with(|c| c.node_name = name.into())
             .with(|c| c.advertise = vec!["127.0.0.1:1".into()])
             .start()
@@ -149,7 +149,7 @@ pub async fn gateway_killed() -> Figures {
         far.push((datacenter, wan));
     }
 
-    let one = federation.site("dc1").outbound_only().dials(&[far[0].1.addr, far[1].1.addr]).start().await;
+    let one = federation.datacenter("dc1").outbound_only().dials(&[far[0].1.addr, far[1].1.addr]).start().await;
     for (datacenter, _) in &far {
         standby(&one, datacenter).await;
     }
@@ -166,10 +166,10 @@ pub async fn gateway_killed() -> Figures {
 pub async fn flapping(count: usize, times: usize) -> [Figures; 2] {
     let names: Vec<String> = (0..=count).map(|n| format!("dc{n}")).collect();
     let federation = Federation::new(&names.iter().map(String::as_str).collect::<Vec<_>>());
-    let hub = federation.site("dc0").with(|c| c.advertise = vec!["127.0.0.1:1".into()]).start().await;
+    let hub = federation.datacenter("dc0").with(|c| c.advertise = vec!["127.0.0.1:1".into()]).start().await;
     let mut datacenters = Vec::new();
     for name in &names[1..] {
-        let datacenter = federation.site(name).outbound_only().dials(&[hub.addr()]).start().await;
+        let datacenter = federation.datacenter(name).outbound_only().dials(&[hub.addr()]).start().await;
         datacenter.linked("dc0").await;
         datacenters.push(datacenter);
     }

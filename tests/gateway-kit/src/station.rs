@@ -42,10 +42,8 @@ pub struct SimLink {
 #[derive(Debug)]
 pub struct OutgoingFrame {
     pub conn: ConnId,
-    // rename-later: records
-    pub sites: Vec<GatewayRecord>,
-    // rename-later: reliable
-    pub surely: bool,
+    pub records: Vec<GatewayRecord>,
+    pub reliable: bool,
 }
 
 #[derive(Debug)]
@@ -54,11 +52,9 @@ pub struct SimGateway {
     pub links: Links,
     pub directory: Directory,
     pub alive: bool,
-    // rename-later: incarnation
-    pub life: u32,
+    pub incarnation: u32,
     pub next: ConnId,
-    // rename-later: connections
-    pub held: BTreeMap<ConnId, SimLink>,
+    pub connections: BTreeMap<ConnId, SimLink>,
     pub disk: Vec<GatewayRecord>,
     /// Removed datacenters; saved on disk too.
     pub membership: Membership,
@@ -86,7 +82,7 @@ pub struct SimGateway {
 }
 
 impl SimGateway {
-    pub fn new(plan: Plan, now: Instant, wall_ms: i64, life: u32, seed: u64, disk: Vec<GatewayRecord>) -> Self {
+    pub fn new(plan: Plan, now: Instant, wall_ms: i64, restarts: u32, seed: u64, disk: Vec<GatewayRecord>) -> Self {
         let incarnation = u64::try_from(wall_ms).unwrap_or(0);
         let mut directory = Directory::new(&plan.datacenter, &plan.gateway, incarnation, plan.addresses.clone());
         directory.restore(now, incarnation, disk.clone());
@@ -95,9 +91,9 @@ impl SimGateway {
             plan,
             directory,
             alive: true,
-            life,
+            incarnation: restarts,
             next: 1,
-            held: BTreeMap::new(),
+            connections: BTreeMap::new(),
             disk,
             membership: Membership::default(),
             forgotten: BTreeSet::new(),
@@ -136,7 +132,7 @@ impl SimGateway {
         GossipFrame {
             from_datacenter: self.plan.datacenter.clone(),
             from_gateway: self.plan.gateway.clone(),
-            sites: records,
+            records,
             notices: self.membership.notices.clone(),
             ..GossipFrame::default()
         }
@@ -147,40 +143,39 @@ impl SimGateway {
         if !self.links.greets_first(conn) {
             return;
         }
-        self.out.push(OutgoingFrame { conn, sites: vec![self.directory.own().clone()], surely: true });
+        self.out.push(OutgoingFrame { conn, records: vec![self.directory.own().clone()], reliable: true });
     }
 
     pub fn send_whole(&mut self, now: Instant, conn: ConnId) {
-        let records = self.directory.sites();
-        if let Some(link) = self.held.get_mut(&conn) {
-            link.sync.whole(now);
-            self.out.push(OutgoingFrame { conn, sites: records, surely: true });
+        let records = self.directory.all_records();
+        if let Some(link) = self.connections.get_mut(&conn) {
+            link.sync.record_full_sync(now);
+            self.out.push(OutgoingFrame { conn, records, reliable: true });
         }
     }
 
     fn announce_own_record(&mut self) {
         let own = self.directory.own();
-        for id in self.held.keys().filter(|id| self.links.state(**id) == State::Up) {
-            self.out.push(OutgoingFrame { conn: *id, sites: vec![own.clone()], surely: false });
+        for id in self.connections.keys().filter(|id| self.links.state(**id) == State::Up) {
+            self.out.push(OutgoingFrame { conn: *id, records: vec![own.clone()], reliable: false });
         }
     }
 
     /// Applies notices of removal: closes links, drops hearsay from removed datacenters, and informs the others.
-    // rename-later: apply_removals
-    pub fn hear_removals(&mut self, now: Instant, notices: &[Notice]) {
-        let updates = notices.iter().filter(|notice| self.membership.take(notice, |_| true)).count();
+    pub fn apply_removals(&mut self, now: Instant, notices: &[Notice]) {
+        let updates = notices.iter().filter(|notice| self.membership.apply_notice(notice, |_| true)).count();
         if updates == 0 {
             return;
         }
         let removed = self.membership.removed();
-        let shut = self.held.iter().filter(|(_, link)| removed.contains(&link.datacenter)).map(|(id, _)| *id);
+        let shut = self.connections.iter().filter(|(_, link)| removed.contains(&link.datacenter)).map(|(id, _)| *id);
         for conn in shut.collect::<Vec<_>>() {
             self.effects.push(Effect::Close(conn, CloseCode::Removed));
             self.links.handle(now, Event::Closed { conn, end: End::Gone, reason: "its datacenter was removed".into() });
         }
 
         let versions = |directory: &Directory| -> BTreeSet<_> {
-            directory.sites().into_iter().map(|s| (s.datacenter, s.gateway, s.incarnation, s.version)).collect()
+            directory.all_records().into_iter().map(|s| (s.datacenter, s.gateway, s.incarnation, s.version)).collect()
         };
         let before = versions(&self.directory);
         if self.directory.forget_hearsay_from(&removed) {
@@ -190,44 +185,46 @@ impl SimGateway {
         let now_known = versions(&self.directory);
         self.forgotten.extend(before.difference(&now_known).map(|(dc, gateway, ..)| (dc.clone(), gateway.clone())));
         self.touched();
-        for id in self.held.keys().filter(|id| self.links.state(**id) == State::Up) {
-            self.out.push(OutgoingFrame { conn: *id, sites: Vec::new(), surely: true });
+        for id in self.connections.keys().filter(|id| self.links.state(**id) == State::Up) {
+            self.out.push(OutgoingFrame { conn: *id, records: Vec::new(), reliable: true });
         }
     }
 
     /// Receives a frame; returns the new or updated records.
     pub fn frame(&mut self, now: Instant, conn: ConnId, frame: &GossipFrame) -> Vec<GatewayRecord> {
-        if !self.held.contains_key(&conn) {
+        if !self.connections.contains_key(&conn) {
             return Vec::new();
         }
-        if let Some(incarnation) = gossip::life(frame) {
+        if let Some(incarnation) = gossip::sender_incarnation(frame) {
             let greeting = self.links.state(conn) == State::Greeting;
-            self.links.handle(now, Event::Hello { conn, gateway: frame.from_gateway.clone(), life: incarnation });
+            self.links.handle(now, Event::Greeting { conn, gateway: frame.from_gateway.clone(), incarnation });
             // If another gateway answered than was dialled, and has a link already, the connection is dropped without sending anything.
             if greeting && self.links.state(conn) == State::Up {
                 self.send_whole(now, conn);
             }
         }
 
-        self.hear_removals(now, &frame.notices);
+        self.apply_removals(now, &frame.notices);
         // Records from a removed datacenter may return by way of others.
         let removed = self.membership.removed();
-        let mut records = frame.sites.clone();
+        let mut records = frame.records.clone();
         records.retain(|record| !record.told_by.iter().any(|dc| removed.contains(dc)));
         let source = self.source(now, &frame.from_datacenter);
         let merged = self.directory.merge(now, source, records);
         self.directory.linked(now, &frame.from_datacenter, &frame.from_gateway);
         self.directory.check_invariants();
-        if merged.ways {
+        if merged.topology_changed {
             self.touched();
             self.directory_changed = now;
             self.save_at.get_or_insert(now + SAVE_DELAY);
         }
-        if !merged.news.is_empty() {
-            for (id, link) in self.held.iter().filter(|(id, _)| **id != conn && self.links.state(**id) == State::Up) {
-                let records = gossip::passed_on(&merged.news, &link.datacenter);
+        if !merged.updates.is_empty() {
+            for (id, link) in
+                self.connections.iter().filter(|(id, _)| **id != conn && self.links.state(**id) == State::Up)
+            {
+                let records = gossip::records_to_forward(&merged.updates, &link.datacenter);
                 if !records.is_empty() {
-                    self.out.push(OutgoingFrame { conn: *id, sites: records, surely: false });
+                    self.out.push(OutgoingFrame { conn: *id, records, reliable: false });
                 }
             }
         }
@@ -237,7 +234,7 @@ impl SimGateway {
             self.directory_changed = now;
             self.announce_own_record();
         }
-        merged.news
+        merged.updates
     }
 
     /// The source of a frame received at this time of our wall clock.
@@ -250,7 +247,7 @@ impl SimGateway {
     pub fn probed(&mut self, now: Instant, conn: ConnId, theirs: u64) {
         let same = theirs == self.digest();
         let changed = self.directory_changed;
-        let Some(link) = self.held.get_mut(&conn) else { return };
+        let Some(link) = self.connections.get_mut(&conn) else { return };
         let rtt = link.rtt;
         if link.sync.compare(now, same, changed, rtt) {
             self.send_whole(now, conn);
@@ -270,7 +267,7 @@ impl SimGateway {
     }
 
     fn update_own_record(&mut self, now: Instant) {
-        let up = self.links.up().filter_map(|(id, dc, _, _)| Some((dc.to_owned(), self.held.get(&id)?.rtt)));
+        let up = self.links.up().filter_map(|(id, dc, _, _)| Some((dc.to_owned(), self.connections.get(&id)?.rtt)));
         let rtts: BTreeMap<String, Duration> = up.collect();
         let mut updates = self.directory.update(self.servers.clone(), self.links.neighbours());
         updates |= self.directory.set_colleagues(self.colleagues.clone());
@@ -309,7 +306,7 @@ impl SimGateway {
 
         for effect in effects {
             if let Effect::Close(id, _) = effect
-                && !self.held.contains_key(&id)
+                && !self.connections.contains_key(&id)
             {
                 continue;
             }
@@ -332,7 +329,7 @@ impl SimGateway {
 
     /// The same without datacenters that were passed already (split horizon).
     pub fn paths(&self, passed: &[String]) -> Table {
-        let up = self.links.up().filter_map(|(id, dc, _, _)| Some((id, dc, self.held.get(&id)?.rtt)));
+        let up = self.links.up().filter_map(|(id, dc, _, _)| Some((id, dc, self.connections.get(&id)?.rtt)));
         let direct: Vec<DirectLink<'_>> =
             up.map(|(conn, datacenter, rtt)| DirectLink { conn, datacenter, rtt }).collect();
         let mut graph = self.directory.graph();

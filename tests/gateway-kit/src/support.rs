@@ -16,7 +16,7 @@ use causeway_certs::tls_command::issue_for_dev;
 use causeway_gateway::{Config, Congestion, Dependencies, Extras, Gateway, Limits, SharedState};
 use causeway_proto::catalog::SummaryReply;
 use causeway_proto::channel::{Channel, Request, Response};
-use causeway_proto::federation::v1::{SiteState, SiteStatus};
+use causeway_proto::federation::v1::{GatewayState, GatewayStatus};
 use causeway_proto::member::Members;
 use causeway_proto::meta;
 use causeway_proto::peer::{Peer, Role};
@@ -38,8 +38,7 @@ pub const SUMMARY: &str = "/causeway.catalog.v1.Catalog/Summary";
 pub const NEVER: &str = "/causeway.kv.v1.Kv/List";
 
 /// Deadline of every wait: it ends a test that hangs and measures no speed.
-// rename-later: TEST_TIMEOUT
-pub const SOON: Duration = Duration::from_secs(300);
+pub const TEST_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// A test's lock on this machine, shared or exclusive. [`Federation`] holds it.
 pub struct Machine {
@@ -134,12 +133,11 @@ impl Federation {
     }
 
     /// Starts dc2 with an address that does not answer in its gossip, so that others reach it through an emulator or a proxy only.
-    pub async fn hub(&self) -> Site {
-        self.site("dc2").with(|c| c.advertise = vec!["127.0.0.1:1".into()]).start().await
+    pub async fn hub(&self) -> TestDatacenter {
+        self.datacenter("dc2").with(|c| c.advertise = vec!["127.0.0.1:1".into()]).start().await
     }
 
-    // rename-later: datacenter
-    pub fn site(&self, datacenter: &str) -> Plan {
+    pub fn datacenter(&self, datacenter: &str) -> Plan {
         Plan::new(datacenter, self.material(datacenter))
     }
 }
@@ -194,7 +192,7 @@ impl Plan {
         self
     }
 
-    pub async fn start(&self) -> Site {
+    pub async fn start(&self) -> TestDatacenter {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let own = || Arc::new(StubServer { datacenter: self.config.datacenter.clone(), ..StubServer::default() });
         let toy = self.toy.clone().unwrap_or_else(own);
@@ -225,13 +223,12 @@ impl Plan {
         if let Some(listen) = &mut plan.config.listen {
             *listen = gateway.local_addr();
         }
-        Site { gateway: Some(gateway), runtime: Some(runtime), toy, members, plan }
+        TestDatacenter { gateway: Some(gateway), runtime: Some(runtime), toy, members, plan }
     }
 }
 
 /// A running datacenter.
-// rename-later: TestDatacenter
-pub struct Site {
+pub struct TestDatacenter {
     pub gateway: Option<Gateway>,
     runtime: Option<Runtime>,
     pub toy: Arc<StubServer>,
@@ -240,7 +237,7 @@ pub struct Site {
     pub plan: Plan,
 }
 
-impl Site {
+impl TestDatacenter {
     pub fn gateway(&self) -> &Gateway {
         self.gateway.as_ref().unwrap()
     }
@@ -256,7 +253,7 @@ impl Site {
     /// Ends the gateway as `kill -9` does: it sends nothing more.
     pub async fn kill(mut self) -> Plan {
         let runtime = self.runtime.take().unwrap();
-        tokio::task::spawn_blocking(move || runtime.shutdown_timeout(SOON)).await.unwrap();
+        tokio::task::spawn_blocking(move || runtime.shutdown_timeout(TEST_TIMEOUT)).await.unwrap();
         drop(self.gateway.take());
         self.plan.clone()
     }
@@ -269,29 +266,34 @@ impl Site {
 
     /// Transport or relay of the path to a datacenter; `""`: there is no path.
     pub fn path(&self, datacenter: &str) -> String {
-        let datacenters = self.gateway().sites();
+        let datacenters = self.gateway().statuses();
         let datacenters = datacenters.borrow();
-        let of = |s: &&SiteStatus| s.site.as_ref().is_some_and(|s| s.datacenter == datacenter);
+        let of = |s: &&GatewayStatus| s.record.as_ref().is_some_and(|s| s.datacenter == datacenter);
         datacenters.iter().find(of).map_or_else(String::new, |s| s.path.clone())
     }
 
     /// Whether a link to this gateway is up over this transport.
     pub fn is_up(&self, gateway: &str, transport: &str) -> bool {
-        let datacenters = self.gateway().sites();
+        let datacenters = self.gateway().statuses();
         let datacenters = datacenters.borrow();
         let mut links = datacenters.iter().flat_map(|datacenter| &datacenter.links);
         links.any(|link| link.gateway == gateway && link.transport == transport && link.state == "up")
     }
 
-    pub async fn state(&self, datacenter: &str, expected: Option<SiteState>, within: Duration) -> Vec<SiteStatus> {
-        let mut datacenters = self.gateway().sites();
+    pub async fn state(
+        &self,
+        datacenter: &str,
+        expected: Option<GatewayState>,
+        within: Duration,
+    ) -> Vec<GatewayStatus> {
+        let mut datacenters = self.gateway().statuses();
         let found = tokio::time::timeout(
             within,
             datacenters.wait_for(|datacenters| {
                 let state = datacenters
                     .iter()
-                    .find(|s| s.site.as_ref().is_some_and(|s| s.datacenter == datacenter))
-                    .map(SiteStatus::state);
+                    .find(|s| s.record.as_ref().is_some_and(|s| s.datacenter == datacenter))
+                    .map(GatewayStatus::state);
                 state == expected
             }),
         )
@@ -301,17 +303,17 @@ impl Site {
             panic!(
                 "{} never saw {datacenter} {expected:?}: {:#?}",
                 self.plan.config.datacenter,
-                self.gateway().sites().borrow()
+                self.gateway().statuses().borrow()
             )
         })
     }
 
-    pub async fn linked(&self, datacenter: &str) -> Vec<SiteStatus> {
-        self.state(datacenter, Some(SiteState::Linked), SOON).await
+    pub async fn linked(&self, datacenter: &str) -> Vec<GatewayStatus> {
+        self.state(datacenter, Some(GatewayState::Linked), TEST_TIMEOUT).await
     }
 }
 
-impl Drop for Site {
+impl Drop for TestDatacenter {
     fn drop(&mut self) {
         drop(self.gateway.take());
         if let Some(runtime) = self.runtime.take() {
@@ -385,7 +387,7 @@ async fn toy_answer(toy: Arc<StubServer>, request: Request) -> Response {
     *toy.last_peer.lock().unwrap() = request.extensions().get::<Peer>().cloned();
     *toy.last_headers.lock().unwrap() = request.headers().clone();
     let path = request.uri().path().to_owned();
-    let named = meta::IdempotencyKey::of(request.headers()).map(|call| call.id);
+    let named = meta::IdempotencyKey::from_headers(request.headers()).map(|call| call.id);
     let mut trailers = HeaderMap::new();
     trailers.insert("grpc-status", HeaderValue::from_static("0"));
 
@@ -439,8 +441,7 @@ pub fn request(path: &str, datacenter: &str, body: impl Into<Bytes>) -> Request 
 /// Answering datacenter and body, or reason and text of the refusal.
 pub type Answer = Result<(String, Bytes), (Reason, String)>;
 
-// rename-later: send_request
-pub async fn ask(channel: &Channel, path: &str, datacenter: &str, body: impl Into<Bytes>) -> Answer {
+pub async fn send_request(channel: &Channel, path: &str, datacenter: &str, body: impl Into<Bytes>) -> Answer {
     read(channel.call(request(path, datacenter, body)).await.unwrap()).await
 }
 
@@ -448,7 +449,7 @@ pub async fn read(response: Response) -> Answer {
     let refused = |headers: &HeaderMap| {
         tonic::Status::from_header_map(headers)
             .filter(|s| s.code() != tonic::Code::Ok)
-            .map(|s| (Reason::of(&s), s.message().to_owned()))
+            .map(|s| (Reason::from_status(&s), s.message().to_owned()))
     };
     if let Some(refusal) = refused(response.headers()) {
         return Err(refusal);
@@ -463,16 +464,16 @@ pub async fn read(response: Response) -> Answer {
 }
 
 /// Retries until the datacenter answers, and returns how long that took.
-pub async fn answered(dc: &Site, datacenter: &str) -> Duration {
+pub async fn answered(dc: &TestDatacenter, datacenter: &str) -> Duration {
     let started = Instant::now();
     loop {
-        match ask(&dc.channel(), GET, datacenter, "x").await {
+        match send_request(&dc.channel(), GET, datacenter, "x").await {
             Ok((by, _)) => {
                 assert_eq!(by, datacenter, "who answered");
                 return started.elapsed();
             }
             Err(reason) => {
-                assert!(started.elapsed() < SOON, "{datacenter} from {}: {reason:?}", dc.plan.config.datacenter)
+                assert!(started.elapsed() < TEST_TIMEOUT, "{datacenter} from {}: {reason:?}", dc.plan.config.datacenter)
             }
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -481,9 +482,9 @@ pub async fn answered(dc: &Site, datacenter: &str) -> Duration {
 
 /// Waits until the condition holds.
 pub async fn until(what: &str, mut so: impl FnMut() -> bool) {
-    let end = Instant::now() + SOON;
+    let end = Instant::now() + TEST_TIMEOUT;
     while !so() {
-        assert!(Instant::now() < end, "not within {SOON:?}: {what}");
+        assert!(Instant::now() < end, "not within {TEST_TIMEOUT:?}: {what}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
@@ -497,23 +498,23 @@ pub async fn wait_for_saved_address(dir: &Path, address: SocketAddr) {
 }
 
 /// Waits until a hub is linked with this many datacenters.
-pub async fn all_linked(hub: &Site, count: usize) {
-    let linked = |datacenters: &Arc<Vec<SiteStatus>>| {
-        datacenters.iter().filter(|s| !s.local && s.state() == SiteState::Linked).count() == count
+pub async fn all_linked(hub: &TestDatacenter, count: usize) {
+    let linked = |datacenters: &Arc<Vec<GatewayStatus>>| {
+        datacenters.iter().filter(|s| !s.local && s.state() == GatewayState::Linked).count() == count
     };
-    let mut datacenters = hub.gateway().sites();
-    drop(tokio::time::timeout(SOON, datacenters.wait_for(linked)).await.expect("not all are linked").unwrap());
+    let mut datacenters = hub.gateway().statuses();
+    drop(tokio::time::timeout(TEST_TIMEOUT, datacenters.wait_for(linked)).await.expect("not all are linked").unwrap());
 }
 
 pub fn gateway_of(toy: &StubServer, datacenter: &str) -> bool {
-    toy.last_peer.lock().unwrap().as_ref().is_some_and(|p| p.verified && p.is(Role::Gateway, datacenter))
+    toy.last_peer.lock().unwrap().as_ref().is_some_and(|p| p.verified && p.has_role(Role::Gateway, datacenter))
 }
 
 /// dc1 only dials out and is linked with dc2. Both gateways show the link.
-pub async fn linked_pair() -> (Federation, Site, Site) {
+pub async fn linked_pair() -> (Federation, TestDatacenter, TestDatacenter) {
     let federation = Federation::new(&["dc1", "dc2"]);
-    let two = federation.site("dc2").start().await;
-    let one = federation.site("dc1").outbound_only().dials(&[two.addr()]).start().await;
+    let two = federation.datacenter("dc2").start().await;
+    let one = federation.datacenter("dc1").outbound_only().dials(&[two.addr()]).start().await;
     one.linked("dc2").await;
     two.linked("dc1").await;
     (federation, one, two)

@@ -25,8 +25,7 @@ const HANDSHAKE_FLIGHTS_MS: [u64; 4] = [0, 300, 900, 2100];
 const EPOCH_MS: i64 = 1_767_225_600_000;
 
 /// Largest error of a wall clock, in milliseconds. Two of them may differ by an hour, as for certificates; records need part of that.
-// rename-later: MAX_CLOCK_ERROR_MS
-pub const CLOCKS: i64 = 25 * 60_000;
+pub const MAX_CLOCK_ERROR_MS: i64 = 25 * 60_000;
 
 /// Content of a packet.
 #[derive(Debug, Clone)]
@@ -179,7 +178,8 @@ impl World {
             .into_iter()
             .enumerate()
             .map(|(i, plan)| {
-                let skew = if rng.random_bool(0.2) { rng.random_range(-CLOCKS..CLOCKS) } else { 0 };
+                let skew =
+                    if rng.random_bool(0.2) { rng.random_range(-MAX_CLOCK_ERROR_MS..MAX_CLOCK_ERROR_MS) } else { 0 };
                 let wall = EPOCH_MS + skew + i64::try_from(i).unwrap();
                 let mut station = SimGateway::new(plan, start, wall, 1, rng.random(), Vec::new());
                 station.clock = skew;
@@ -246,7 +246,7 @@ impl World {
     #[allow(dead_code, reason = "for the streams of tests/federation")]
     pub fn is_linked(&self, a: usize, b: usize) -> bool {
         let leads = |link: &SimLink| self.wires[link.wire].ends[1 - link.end].station == b;
-        self.gateways[a].alive && self.gateways[b].alive && self.gateways[a].held.values().any(leads)
+        self.gateways[a].alive && self.gateways[b].alive && self.gateways[a].connections.values().any(leads)
     }
 
     /// Number of QUIC connections that were ever made.
@@ -256,7 +256,7 @@ impl World {
 
     /// Number of QUIC connections that are open at a gateway.
     pub fn quic_connections_at(&self, i: usize) -> usize {
-        self.gateways[i].held.values().filter(|link| self.wires[link.wire].kind.is_quic()).count()
+        self.gateways[i].connections.values().filter(|link| self.wires[link.wire].kind.is_quic()).count()
     }
 
     /// Whether a gateway's process is running.
@@ -271,7 +271,7 @@ impl World {
             return false;
         }
         let leads = |link: &&SimLink| self.wires[link.wire].ends[1 - link.end].station == to;
-        let mut between = self.gateways[from].held.values().filter(leads);
+        let mut between = self.gateways[from].connections.values().filter(leads);
         between.any(|link| self.open(from, to, self.wires[link.wire].kind))
     }
 
@@ -295,7 +295,7 @@ impl World {
         let e = &self.wires[wire].ends[end];
         let station = &self.gateways[e.station];
         let conn = e.conn?;
-        (station.alive && station.life == e.incarnation && station.held.contains_key(&conn))
+        (station.alive && station.incarnation == e.incarnation && station.connections.contains_key(&conn))
             .then_some((e.station, conn))
     }
 
@@ -322,7 +322,7 @@ impl World {
         transports: &[DelayedTransport],
         deadline: Duration,
     ) {
-        let incarnation = self.gateways[i].life;
+        let incarnation = self.gateways[i].incarnation;
         let mut best: Option<(Duration, usize, TransportKind)> = None;
         for transport in transports.iter().filter(|t| t.kind != TransportKind::Proxy) {
             for address in addresses {
@@ -372,10 +372,10 @@ impl World {
         self.wires[wire].ends[end].conn = Some(conn);
         self.wires[wire].ends[end].last_heard = now;
         let sync = causeway_gateway::gateway::control::peer_sync::PeerSync::default();
-        station.held.insert(conn, SimLink { wire, end, datacenter: datacenter.clone(), sync, rtt });
+        station.connections.insert(conn, SimLink { wire, end, datacenter: datacenter.clone(), sync, rtt });
         station.links.handle(now, Event::Connected { conn, dialled, datacenter, kind });
         if station.links.state(conn) == causeway_gateway::link::State::Closed {
-            station.held.remove(&conn);
+            station.connections.remove(&conn);
             return;
         }
         station.greet(conn);
@@ -431,7 +431,7 @@ impl World {
         let (other, at, _) = self.route(wire, end);
         let rtt = self.delays[other][at] * 2;
         if let Some((i, conn)) = self.conn(wire, end) {
-            self.gateways[i].links.handle(self.now, Event::Heard { conn, rtt });
+            self.gateways[i].links.handle(self.now, Event::ProbeAnswered { conn, rtt });
             self.settle(i);
         }
     }
@@ -443,7 +443,7 @@ impl World {
         let Some((i, conn)) = self.conn(wire, to) else {
             // A restarted gateway answers with a reset, one that closed the connection repeats that, and a dead one is silent.
             let here = &self.gateways[at];
-            let reset = here.life != self.wires[wire].ends[to].incarnation;
+            let reset = here.incarnation != self.wires[wire].ends[to].incarnation;
             let known = reset || self.wires[wire].ends[to].conn.is_some();
             if here.alive && known && !matches!(load, Payload::Gone(_)) {
                 self.send_once(wire, 1 - to, Payload::Gone(None));
@@ -466,7 +466,7 @@ impl World {
             Payload::Pong => return self.on_sign_of_life(wire, to),
             Payload::Drain => self.gateways[i].links.handle(now, Event::Drain { conn }),
             Payload::Gone(code) => {
-                self.gateways[i].held.remove(&conn);
+                self.gateways[i].connections.remove(&conn);
                 let end = match code {
                     Some(CloseCode::Superseded) => End::Superseded,
                     Some(CloseCode::Removed) => End::Refused,
@@ -497,11 +497,11 @@ impl World {
 
             for frame in frames {
                 let station = &self.gateways[i];
-                let Some(link) = station.held.get(&frame.conn) else { continue };
+                let Some(link) = station.connections.get(&frame.conn) else { continue };
                 let wire = link.wire;
                 let to = 1 - link.end;
-                let load = Payload::Frame(Rc::new(station.frame_of(frame.sites)));
-                if frame.surely || !self.wires[wire].kind.is_quic() {
+                let load = Payload::Frame(Rc::new(station.frame_of(frame.records)));
+                if frame.reliable || !self.wires[wire].kind.is_quic() {
                     self.send(wire, to, load, 0);
                 } else {
                     self.send_once(wire, to, load);
@@ -510,25 +510,25 @@ impl World {
 
             for effect in effects {
                 match effect {
-                    Effect::Dial { key, attempt, addresses, expect, gateway, ways: transports, deadline } => {
+                    Effect::Dial { key, attempt, addresses, expect, gateway, transports, deadline } => {
                         let target = (addresses.as_slice(), expect.as_deref(), gateway.as_deref());
                         self.dial(i, (key, attempt), target, &transports, deadline);
                     }
                     Effect::Probe(conn) => {
                         let digest = self.gateways[i].digest();
-                        if let Some(link) = self.gateways[i].held.get(&conn) {
+                        if let Some(link) = self.gateways[i].connections.get(&conn) {
                             let wire = link.wire;
                             let end = link.end;
                             self.probe(wire, end, digest);
                         }
                     }
                     Effect::Close(conn, code) => {
-                        if let Some(link) = self.gateways[i].held.remove(&conn) {
+                        if let Some(link) = self.gateways[i].connections.remove(&conn) {
                             self.send(link.wire, 1 - link.end, Payload::Gone(Some(code)), 0);
                         }
                     }
                     // The other end learns of a replacement when the link is closed.
-                    Effect::Farewell(_) | Effect::Queued(_) | Effect::State(..) => {}
+                    Effect::SendDrain(_) | Effect::Queued(_) | Effect::State(..) => {}
                 }
             }
         }
@@ -557,7 +557,7 @@ impl World {
         }
         match what {
             SimEvent::Handshake { from, incarnation, key, attempt, to, kind } => {
-                let there = self.gateways[from].alive && self.gateways[from].life == incarnation;
+                let there = self.gateways[from].alive && self.gateways[from].incarnation == incarnation;
                 // A paused gateway answers too late.
                 if !there || !self.runs(to) || !self.open_both_ways(from, to, kind) {
                     let when = self.now + Duration::from_secs(1);
@@ -572,7 +572,7 @@ impl World {
                     chain: 0,
                     pinging: false,
                 };
-                let ends = [end(from, incarnation), end(to, self.gateways[to].life)];
+                let ends = [end(from, incarnation), end(to, self.gateways[to].incarnation)];
                 self.wires.push(Wire { kind, ends });
                 // The dialling end completes the handshake first.
                 let when = self.now + Duration::from_millis(1);
@@ -581,7 +581,7 @@ impl World {
                 self.schedule(when, SimEvent::Dialled { at: from, incarnation, key, attempt, wire: Some(wire) });
             }
             SimEvent::Dialled { at, incarnation, key, attempt, wire } => {
-                if !self.gateways[at].alive || self.gateways[at].life != incarnation {
+                if !self.gateways[at].alive || self.gateways[at].incarnation != incarnation {
                     return;
                 }
                 match wire {
@@ -650,13 +650,13 @@ impl World {
                 continue;
             }
             let silent: Vec<ConnId> = self.gateways[i]
-                .held
+                .connections
                 .iter()
                 .filter(|(_, h)| self.now - self.wires[h.wire].ends[h.end].last_heard > IDLE_TIMEOUT)
                 .map(|(id, _)| *id)
                 .collect();
             for conn in &silent {
-                self.gateways[i].held.remove(conn);
+                self.gateways[i].connections.remove(conn);
                 let event = Event::Closed { conn: *conn, end: End::Gone, reason: "timed out".into() };
                 self.gateways[i].links.handle(self.now, event);
             }

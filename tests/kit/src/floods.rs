@@ -12,7 +12,7 @@ use hickory_proto::rr::rdata::opt::{EdnsCode, EdnsOption};
 use hickory_proto::rr::{Name, RecordType};
 
 use crate::harness::target::{Target, resident_kib};
-use crate::harness::{self, SOON, StopOnDrop, dns};
+use crate::harness::{self, StopOnDrop, TEST_TIMEOUT, dns};
 
 /// What a local DNS client observed during a flood.
 pub struct FloodImpact {
@@ -40,13 +40,13 @@ pub fn during<T>(target: &Target, flood: impl FnOnce() -> T) -> (T, FloodImpact)
                         break;
                     }
                     seen.lost += 1;
-                    assert!(began.elapsed() < SOON, "DNS did not go on: {answer:?}");
+                    assert!(began.elapsed() < TEST_TIMEOUT, "DNS did not go on: {answer:?}");
                 }
                 seen.took.push(began.elapsed());
                 if seen.took.len().is_multiple_of(8) {
                     seen.more_kib = seen.more_kib.max(resident_kib(&target.node));
                 }
-                harness::blink();
+                harness::short_poll_delay();
             }
         });
         let ends = StopOnDrop(&over);
@@ -111,7 +111,7 @@ fn pour(stream: &mut TcpStream, max_bytes: usize, mut chunk: impl FnMut() -> Vec
 /// HTTP/2 rapid reset (CVE-2023-44487): the server must close each connection.
 pub fn rapid_reset(target: &Target) -> Vec<TcpStream> {
     let head = head();
-    let mut connections: Vec<TcpStream> = (0..4).map(|_| open(target, SOON)).collect();
+    let mut connections: Vec<TcpStream> = (0..4).map(|_| open(target, TEST_TIMEOUT)).collect();
     for stream in &mut connections {
         let mut id = 1_u32;
         let (_, cut) = pour(stream, 4 << 20, || {
@@ -129,7 +129,7 @@ pub fn rapid_reset(target: &Target) -> Vec<TcpStream> {
 
 /// Endless CONTINUATION frames (CVE-2024-27316): the server must close each connection within 16 MiB.
 pub fn endless_headers(target: &Target) -> Vec<TcpStream> {
-    let mut connections: Vec<TcpStream> = (0..4).map(|_| open(target, SOON)).collect();
+    let mut connections: Vec<TcpStream> = (0..4).map(|_| open(target, TEST_TIMEOUT)).collect();
     for stream in &mut connections {
         stream.write_all(&frame(HEADERS, 0, 1, &head())).unwrap();
         // New fields in each frame, up to the frame size limit.
@@ -228,7 +228,7 @@ pub fn question(name: &str, kind: RecordType, cookie: Option<&[u8]>) -> Message 
 /// A socket in 127.0.3.0/24, the network of a victim whose addresses are spoofed.
 pub fn victim(target: &Target, last: u8) -> UdpSocket {
     let socket = UdpSocket::bind((IpAddr::from([127, 0, 3, last]), 0)).unwrap();
-    socket.set_read_timeout(Some(SOON)).unwrap();
+    socket.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
     socket.connect(SocketAddr::from((Ipv4Addr::LOCALHOST, target.node.dns))).unwrap();
     socket
 }
@@ -266,7 +266,7 @@ pub fn spoofed_questions(target: &Target) -> Spoofed {
     let began = Instant::now();
 
     for beat in 1..=750 {
-        harness::beat(began + Duration::from_millis(4) * beat);
+        harness::pace_until(began + Duration::from_millis(4) * beat);
         for socket in &sockets {
             for question in &questions {
                 if let Ok(len) = socket.send(question) {
@@ -277,9 +277,9 @@ pub fn spoofed_questions(target: &Target) -> Spoofed {
         collect(&mut all);
     }
 
-    harness::wait("the last answers", SOON, || {
+    harness::wait("the last answers", TEST_TIMEOUT, || {
         let before = all.bytes_out;
-        harness::pause();
+        harness::poll_delay();
         if collect(&mut all) == before { Ok(()) } else { Err(format!("{all:?}")) }
     });
     all.time = began.elapsed();

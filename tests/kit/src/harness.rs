@@ -53,8 +53,7 @@ pub fn is_borrowed(status: &Value) -> bool {
 }
 
 /// Deadline for every wait: catches hangs, does not measure speed. Build the tests with `WAIT_SECONDS=30` to see a failure sooner.
-// rename-later: TEST_TIMEOUT
-pub const SOON: Duration = Duration::from_secs(match option_env!("WAIT_SECONDS") {
+pub const TEST_TIMEOUT: Duration = Duration::from_secs(match option_env!("WAIT_SECONDS") {
     None => 300,
     Some(text) => match u64::from_str_radix(text, 10) {
         Ok(seconds) => seconds,
@@ -81,20 +80,17 @@ pub fn wait<T>(what: &str, within: Duration, mut probe: impl FnMut() -> Result<T
 const POLL_INTERVAL: Duration = Duration::from_millis(15);
 
 /// One step of a polling loop that a test writes itself.
-// rename-later: poll_delay
-pub fn pause() {
+pub fn poll_delay() {
     std::thread::park_timeout(POLL_INTERVAL);
 }
 
 /// As [`pause`], for loops that measure when a condition became true.
-// rename-later: short_poll_delay
-pub fn blink() {
+pub fn short_poll_delay() {
     std::thread::park_timeout(Duration::from_millis(1));
 }
 
 /// Paces a load generator: returns when the next request is due. Never use it between an action and the check of its effect.
-// rename-later: pace_until
-pub fn beat(due: Instant) {
+pub fn pace_until(due: Instant) {
     while let Some(left) = due.checked_duration_since(Instant::now()).filter(|left| !left.is_zero()) {
         std::thread::park_timeout(left);
     }
@@ -102,12 +98,12 @@ pub fn beat(due: Instant) {
 
 /// Waits until a process has exited; `what` names it in the failure.
 pub fn wait_for_exit(what: &str, child: &mut Child) -> ExitStatus {
-    wait(what, SOON, || child.try_wait().unwrap().ok_or_else(|| "still running".to_owned()))
+    wait(what, TEST_TIMEOUT, || child.try_wait().unwrap().ok_or_else(|| "still running".to_owned()))
 }
 
 /// Waits until a log contains `text`; `log` reads it.
 pub fn wait_for_log(text: &str, log: impl Fn() -> String) {
-    wait(&format!("`{text}` in the log"), SOON, || match log() {
+    wait(&format!("`{text}` in the log"), TEST_TIMEOUT, || match log() {
         log if log.contains(text) => Ok(()),
         log => Err(log),
     });
@@ -217,7 +213,7 @@ pub fn free_ports_with_others_at(count: u16, distance: u16) -> u16 {
 
 /// Role of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Part {
+pub enum NodeKind {
     Server,
     Gateway,
     Agent,
@@ -227,8 +223,7 @@ pub enum Part {
 pub struct Node {
     pub name: String,
     pub dc: String,
-    // rename-later: role
-    pub part: Part,
+    pub role: NodeKind,
     pub dir: PathBuf,
     pub http: u16,
     pub dns: u16,
@@ -245,20 +240,19 @@ pub struct Node {
 }
 
 /// Reads a configuration file and expands `{{ ConfigDir }}`, for a process whose own file is in another directory.
-// rename-later: read_expanded_config
-pub fn settings_elsewhere(written: &Path) -> Value {
+pub fn read_expanded_config(written: &Path) -> Value {
     let dir = written.parent().unwrap().display().to_string();
     serde_json::from_str(&fs::read_to_string(written).unwrap().replace("{{ ConfigDir }}", &dir)).unwrap()
 }
 
 impl Node {
-    pub fn new(name: &str, dc: &str, part: Part, dir: &Path) -> Self {
+    pub fn new(name: &str, dc: &str, part: NodeKind, dir: &Path) -> Self {
         let dir = dir.join(name);
         fs::create_dir_all(&dir).unwrap();
         Self {
             name: name.to_owned(),
             dc: dc.to_owned(),
-            part,
+            role: part,
             dir,
             http: free_port(),
             dns: free_port(),
@@ -343,7 +337,7 @@ impl Node {
     /// Starts a process of a datacenter that joined, with the configuration that `federation join` wrote and ports of its own. `more` is merged
     /// into it; `join` is the gossip port of a member.
     pub fn start_joined(&mut self, written: &Path, join: u16, more: &Value) {
-        let mut config = settings_elsewhere(written);
+        let mut config = read_expanded_config(written);
         let own = json!({
             "node_name": self.name, "data_dir": self.dir.join("data"), "bind_addr": "127.0.0.1",
             "client_addr": "127.0.0.1", "retry_join": [format!("127.0.0.1:{join}")], "leave_on_terminate": false,
@@ -425,16 +419,15 @@ impl Node {
 
     /// Queries a name that may be new to the agent. Retries on SERVFAIL, as clients do: the agent sends it if the servers do not answer in time.
     pub fn lookup(&self, name: &str, kind: RecordType) -> dns::Reply {
-        wait(&format!("an answer for {name}"), SOON, || match self.dig(name, kind)? {
+        wait(&format!("an answer for {name}"), TEST_TIMEOUT, || match self.dig(name, kind)? {
             reply if reply.code == ResponseCode::ServFail => Err(format!("{reply:?}")),
             reply => Ok(reply),
         })
     }
 
     /// Waits until the agent has found a server that answers. `token` needs the right to read nodes; an empty one is not sent.
-    // rename-later: wait_until_serving
-    pub fn serves(&self, token: &str) {
-        wait(&format!("{} to find a server", self.name), SOON, || {
+    pub fn wait_until_serving(&self, token: &str) {
+        wait(&format!("{} to find a server", self.name), TEST_TIMEOUT, || {
             let nodes = self.request("GET", "/v1/catalog/nodes", token, "").json()?;
             if nodes == json!([]) { Err("no nodes".to_owned()) } else { Ok(()) }
         });
@@ -493,8 +486,7 @@ impl Federation {
 
     /// Has calls wait for a leader and for answers as long as a busy machine may need, for tests in which no read may fail. Call it
     /// before the start. With `DEFAULT_TIMEOUTS=1` it changes nothing: `.ci/nightly timeouts` runs these tests so, one at a time.
-    // rename-later: extend_rpc_timeouts
-    pub fn wait_for_servers(&self) {
+    pub fn extend_rpc_timeouts(&self) {
         if std::env::var_os("DEFAULT_TIMEOUTS").is_some() {
             return;
         }
@@ -541,12 +533,12 @@ impl Federation {
                     .unwrap();
             }
             for s in 1..=*count {
-                nodes.push(Node::new(&format!("{dc}-server-{s}"), &dc, Part::Server, &dir.0));
+                nodes.push(Node::new(&format!("{dc}-server-{s}"), &dc, NodeKind::Server, &dir.0));
             }
             if servers.len() > 1 {
-                nodes.push(Node::new(&format!("{dc}-gateway"), &dc, Part::Gateway, &dir.0));
+                nodes.push(Node::new(&format!("{dc}-gateway"), &dc, NodeKind::Gateway, &dir.0));
             }
-            nodes.push(Node::new(&format!("{dc}-agent"), &dc, Part::Agent, &dir.0));
+            nodes.push(Node::new(&format!("{dc}-agent"), &dc, NodeKind::Agent, &dir.0));
         }
 
         let federation = Self { nodes, dir };
@@ -564,10 +556,10 @@ impl Federation {
             .filter(|n| n.dc == node.dc && n.name != node.name)
             .map(|n| format!("127.0.0.1:{}", n.serf))
             .collect();
-        let kind = match node.part {
-            Part::Server => "server",
-            Part::Gateway => "gateway",
-            Part::Agent => "client",
+        let kind = match node.role {
+            NodeKind::Server => "server",
+            NodeKind::Gateway => "gateway",
+            NodeKind::Agent => "client",
         };
         let mut config = json!({
             "node_name": node.name, "datacenter": node.dc, "data_dir": node.dir.join("data"),
@@ -581,24 +573,24 @@ impl Federation {
             "ports": {"serf_lan": node.serf, "http": node.http, "dns": node.dns, "server": node.rpc},
         });
 
-        match node.part {
-            Part::Server => {
+        match node.role {
+            NodeKind::Server => {
                 config["server"] = json!(true);
-                let servers = self.nodes.iter().filter(|n| n.dc == node.dc && n.part == Part::Server);
+                let servers = self.nodes.iter().filter(|n| n.dc == node.dc && n.role == NodeKind::Server);
                 config["bootstrap_expect"] = json!(servers.count());
             }
-            Part::Gateway => {
+            NodeKind::Gateway => {
                 // Each datacenter dials only those before it, so that calls in both directions show that it does not matter which side dialled.
                 let peers: Vec<String> = self
                     .nodes
                     .iter()
-                    .filter(|n| n.part == Part::Gateway && n.dc < node.dc)
+                    .filter(|n| n.role == NodeKind::Gateway && n.dc < node.dc)
                     .map(|n| format!("127.0.0.1:{}", n.wan))
                     .collect();
                 config["gateway"] =
                     json!({"listen": format!("127.0.0.1:{}", node.wan), "lan_port": node.lan, "peers": peers});
             }
-            Part::Agent => {}
+            NodeKind::Agent => {}
         }
         config
     }
@@ -606,7 +598,7 @@ impl Federation {
     /// Adds a second gateway to a datacenter, such as `dc1-gateway-2`, with the configuration of the first. It is not started.
     pub fn add_gateway(&mut self, dc: &str) {
         let first = self.node(&format!("{dc}-gateway"));
-        let second = Node::new(&format!("{dc}-gateway-2"), dc, Part::Gateway, &self.dir.0);
+        let second = Node::new(&format!("{dc}-gateway-2"), dc, NodeKind::Gateway, &self.dir.0);
         let mut config = first.config();
         second.set_identity(&mut config);
         config["gateway"]["listen"] = format!("127.0.0.1:{}", second.wan).into();
@@ -619,17 +611,18 @@ impl Federation {
     pub fn settle(&self) {
         for node in &self.nodes {
             let size = self.nodes.iter().filter(|n| n.dc == node.dc).count();
-            wait(&format!("{} to see its members", node.name), SOON, || {
+            wait(&format!("{} to see its members", node.name), TEST_TIMEOUT, || {
                 let members = node.get("/v1/agent/members").json()?;
                 let alive = members.as_array().map_or(0, |m| m.iter().filter(|m| m["Status"] == 1).count());
                 if alive == size { Ok(()) } else { Err(format!("{alive} of {size} members")) }
             });
         }
 
-        let names: Vec<String> = self.nodes.iter().filter(|n| n.part == Part::Agent).map(|n| n.dc.clone()).collect();
-        for agent in self.nodes.iter().filter(|n| n.part == Part::Agent) {
+        let names: Vec<String> =
+            self.nodes.iter().filter(|n| n.role == NodeKind::Agent).map(|n| n.dc.clone()).collect();
+        for agent in self.nodes.iter().filter(|n| n.role == NodeKind::Agent) {
             let size = self.nodes.iter().filter(|n| n.dc == agent.dc).count();
-            wait(&format!("{} to settle", agent.dc), SOON, || {
+            wait(&format!("{} to settle", agent.dc), TEST_TIMEOUT, || {
                 for dc in &names {
                     let nodes = agent.get(&format!("/v1/catalog/nodes?dc={dc}")).ok()?.json()?;
                     let expected = self.nodes.iter().filter(|n| n.dc == *dc).count();
@@ -664,8 +657,8 @@ impl Federation {
 
     /// Name of the datacenter's current leader.
     pub fn leader(&self, dc: &str) -> String {
-        wait(&format!("a leader in {dc}"), SOON, || {
-            for server in self.nodes.iter().filter(|n| n.dc == dc && n.part == Part::Server && n.child.is_some()) {
+        wait(&format!("a leader in {dc}"), TEST_TIMEOUT, || {
+            for server in self.nodes.iter().filter(|n| n.dc == dc && n.role == NodeKind::Server && n.child.is_some()) {
                 let answer = server.get("/v1/status/leader").json()?;
                 let addr = answer.as_str().unwrap_or_default();
                 let port = addr.rsplit_once(':').and_then(|(_, p)| p.parse::<u16>().ok());

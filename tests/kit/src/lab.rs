@@ -20,15 +20,14 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 const NAME_PREFIX: &str = "causeway-test-";
 
 /// Why the lab cannot run here, if so. Probed once, since concurrent probes would disturb each other.
-// rename-later: unavailable_reason
-pub fn lacking() -> Option<&'static str> {
+pub fn unavailable_reason() -> Option<&'static str> {
     static LACKING: LazyLock<Option<String>> = LazyLock::new(probe_support);
     LACKING.as_deref()
 }
 
 /// Fails a test that was asked for on a machine where the lab cannot run.
 pub fn require() {
-    if let Some(reason) = lacking() {
+    if let Some(reason) = unavailable_reason() {
         panic!("this test needs root, ip and nft: {reason}");
     }
 }
@@ -154,8 +153,7 @@ impl Space {
     }
 
     /// Flushes connection tracking. The NAT gives each flow a new port with its next packet from inside.
-    // rename-later: flush_conntrack
-    pub fn forget(&self) {
+    pub fn flush_conntrack(&self) {
         self.within(|| {
             let netlink = rustix::net::socket_with(
                 AddressFamily::NETLINK,
@@ -259,8 +257,7 @@ table ip fw {
 
 /// A datacenter behind two NATs in a row.
 pub struct Spoke {
-    // rename-later: datacenter
-    pub site: Space,
+    pub datacenter: Space,
     pub nats: [Space; 2],
 }
 
@@ -282,7 +279,7 @@ impl Spoke {
     /// Flushes the connection tracking of both NATs.
     pub fn rebind(&self) {
         for nat in &self.nats {
-            nat.forget();
+            nat.flush_conntrack();
         }
     }
 
@@ -312,8 +309,7 @@ impl Lab {
     /// Address on which the hub accepts connections.
     pub const HUB: &str = "198.51.100.2:443";
     /// Address for a second gateway of the hub.
-    // rename-later: SECOND_GATEWAY
-    pub const SECOND: &str = "198.51.100.3:443";
+    pub const SECOND_GATEWAY: &str = "198.51.100.3:443";
 
     pub fn new(spokes: usize, one_way: Duration) -> Self {
         let hub = Space::new("hub");
@@ -345,7 +341,7 @@ impl Lab {
         for nat in &nats {
             nat.nft(NAT);
         }
-        Spoke { site: datacenter, nats }
+        Spoke { datacenter, nats }
     }
 }
 
@@ -360,8 +356,7 @@ add rule ip fw forward iifname "wan" tcp dport 443 accept
 
 /// A datacenter behind three firewalls in a row. All such datacenters have the same private addresses.
 pub struct Walled {
-    // rename-later: datacenter
-    pub site: Space,
+    pub datacenter: Space,
     firewalls: [Space; 3],
 }
 
@@ -397,7 +392,7 @@ impl Walled {
                 firewall.nft(&PORT_FORWARDING.replace("INNER", next));
             }
         }
-        Self { site: datacenter, firewalls }
+        Self { datacenter, firewalls }
     }
 
     /// The datacenter's public address.
@@ -413,8 +408,7 @@ impl Walled {
 
 /// Two datacenters with one wire between them: no NAT, no firewall.
 pub struct Pair {
-    // rename-later: datacenters
-    pub sites: [Space; 2],
+    pub datacenters: [Space; 2],
     wire: Wire,
 }
 
@@ -430,7 +424,7 @@ impl Pair {
         for datacenter in &spaces {
             datacenter.ip("link set wan gso_max_segs 1");
         }
-        Self { sites: spaces, wire }
+        Self { datacenters: spaces, wire }
     }
 
     /// Random loss of IP packets, percent, each way.
@@ -560,7 +554,7 @@ impl Wire {
                     Err(RecvTimeoutError::Timeout) => continue,
                     Err(RecvTimeoutError::Disconnected) => return,
                 };
-                crate::harness::beat(due);
+                crate::harness::pace_until(due);
                 let _ = to.send_to(&packet, ("127.0.0.1", KERNEL_PORT));
             }
         });

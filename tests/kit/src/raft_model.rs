@@ -12,8 +12,7 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
 /// Election timeout; up to twice as long at random.
 const ELECTION_TIMEOUT: Duration = Duration::from_millis(500);
 /// Duration of a leader's lease.
-// rename-later: LEASE_DURATION
-pub const LEASE: Duration = Duration::from_millis(400);
+pub const LEASE_DURATION: Duration = Duration::from_millis(400);
 /// Entries in one message.
 const MAX_BATCH_ENTRIES: usize = 32;
 
@@ -284,8 +283,7 @@ impl<C> Raft<C> {
     }
 
     /// Gives it what a follower knows beside its disk: what it has committed and applied, [`Self::matched`] and [`Self::leader_commit`].
-    // rename-later: with_progress
-    pub fn knowing(mut self, committed: u64, matched: u64, leader_commit: u64) -> Self {
+    pub fn with_progress(mut self, committed: u64, matched: u64, leader_commit: u64) -> Self {
         self.committed = self.committed.max(committed);
         (self.applied, self.matched, self.leader_commit) = (self.committed, matched, leader_commit);
         self
@@ -347,8 +345,7 @@ impl<C> Raft<C> {
     }
 
     /// Bootstraps a cluster of these servers, which include this one.
-    // rename-later: bootstrap
-    pub fn found(&mut self, now: Duration, voters: BTreeSet<usize>) {
+    pub fn bootstrap(&mut self, now: Duration, voters: BTreeSet<usize>) {
         assert_eq!(self.disk.last(), 0, "server {} begins a cluster, and is in one", self.id);
         let members = Members { voters, ..Members::default() };
         self.disk.log.push(Entry { term: 0, command: None, members: Some(Rc::new(members)) });
@@ -388,8 +385,7 @@ impl<C> Raft<C> {
 
     /// Time since a leader sent what a quorum has acknowledged, as `last_quorum_acked` of openraft. `None` on followers, and while the store
     /// of a new leader may lack what earlier ones committed.
-    // rename-later: since_quorum_contact
-    pub fn unheard(&self, now: Duration) -> Option<Duration> {
+    pub fn since_quorum_contact(&self, now: Duration) -> Option<Duration> {
         let Role::Leader { followers, .. } = &self.role else { return None };
         let acknowledged_request =
             self.reached(followers, |follower| follower.acknowledged_request, Some(now)).filter(|_| self.is_ready())?;
@@ -397,8 +393,7 @@ impl<C> Raft<C> {
     }
 
     /// Entries in the log after the snapshot.
-    // rename-later: log_length
-    pub fn kept(&self) -> usize {
+    pub fn log_length(&self) -> usize {
         self.disk.log.len()
     }
 
@@ -570,7 +565,8 @@ impl<C> Raft<C> {
     fn replicate(&mut self, now: Duration) {
         let others = self.others();
         let next = self.disk.last();
-        let dated = now - self.unheard(now).filter(|silence| *silence >= LEASE).unwrap_or_default();
+        let dated =
+            now - self.since_quorum_contact(now).filter(|silence| *silence >= LEASE_DURATION).unwrap_or_default();
         let Role::Leader { followers, since, .. } = &mut self.role else { return };
         followers.retain(|id, _| others.contains(id));
         for id in others {
@@ -753,8 +749,7 @@ impl<C> Raft<C> {
     }
 
     /// Compacts the log to a snapshot of everything applied.
-    // rename-later: compact
-    pub fn shorten(&mut self, state: Vec<u8>) {
+    pub fn compact(&mut self, state: Vec<u8>) {
         let index = self.applied;
         let Some(term) = self.disk.term_at(index) else { return };
         let (_, members) = self.disk.members_at(index);

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::harness::{Federation, Node, Part, SOON, wait};
+use crate::harness::{Federation, Node, NodeKind, TEST_TIMEOUT, wait};
 
 /// The nodes under test, and which product they run.
 pub struct Subject {
@@ -19,8 +19,8 @@ pub fn consul() -> Option<String> {
 /// Configuration that the scripts depend on, for both products.
 fn settings(node: &Node) -> Value {
     let mut config = json!({"check_update_interval": "0s", "performance": {"raft_multiplier": 1}});
-    match node.part {
-        Part::Agent if node.name == "strict" => {
+    match node.role {
+        NodeKind::Agent if node.name == "strict" => {
             config["http_config"] = json!({"block_endpoints": ["/v1/coordinate"]});
             config["dns_config"] = json!({
                 "only_passing": true, "enable_truncate": true, "udp_answer_limit": 2, "a_record_limit": 5,
@@ -29,9 +29,9 @@ fn settings(node: &Node) -> Value {
                 "soa": {"refresh": 1, "retry": 2, "expire": 3, "min_ttl": 4},
             });
         }
-        Part::Agent => config["node_meta"] = json!({"env": "prod", "rfc1035-x": "raw value"}),
-        Part::Server => config["session_ttl_min"] = json!("10s"),
-        Part::Gateway => {}
+        NodeKind::Agent => config["node_meta"] = json!({"env": "prod", "rfc1035-x": "raw value"}),
+        NodeKind::Server => config["session_ttl_min"] = json!("10s"),
+        NodeKind::Gateway => {}
     }
     config
 }
@@ -40,7 +40,7 @@ impl Subject {
     /// A server `dc1-server-1`, an agent `dc1-agent`, and an agent `strict` with other DNS options.
     pub fn start(name: &str) -> Self {
         let mut federation = Federation::prepare(name, 1, 1);
-        let strict = Node::new("strict", "dc1", Part::Agent, &federation.dir.0);
+        let strict = Node::new("strict", "dc1", NodeKind::Agent, &federation.dir.0);
         let mut config = federation.agent("dc1").config();
         strict.set_identity(&mut config);
         config["retry_join"] = json!([format!("127.0.0.1:{}", federation.node("dc1-server-1").serf)]);
@@ -54,8 +54,8 @@ impl Subject {
     pub fn start_resolving(name: &str, recursors: &[u16]) -> Self {
         let federation = Federation::prepare(name, 1, 1);
         let recursors: Vec<String> = recursors.iter().map(|port| format!("127.0.0.1:{port}")).collect();
-        federation.configure(|node| match node.part {
-            Part::Agent => json!({"client_addr": "127.0.0.1 ::1", "recursors": recursors}),
+        federation.configure(|node| match node.role {
+            NodeKind::Agent => json!({"client_addr": "127.0.0.1 ::1", "recursors": recursors}),
             _ => json!({}),
         });
         Self::launch(federation)
@@ -81,9 +81,9 @@ impl Subject {
     fn launch(mut federation: Federation) -> Self {
         let binary = consul();
         if binary.is_some() {
-            federation.nodes.retain(|n| n.part != Part::Gateway);
+            federation.nodes.retain(|n| n.role != NodeKind::Gateway);
         }
-        let wan: Vec<u16> = federation.nodes.iter().filter(|n| n.part == Part::Server).map(|n| n.wan).collect();
+        let wan: Vec<u16> = federation.nodes.iter().filter(|n| n.role == NodeKind::Server).map(|n| n.wan).collect();
         for node in &mut federation.nodes {
             let mut config = node.config();
             merge(&mut config, settings(node));
@@ -93,7 +93,7 @@ impl Subject {
                 }
                 config["disable_update_check"] = json!(true);
                 config["retry_interval"] = json!("1s");
-                if node.part == Part::Server {
+                if node.role == NodeKind::Server {
                     config["ports"]["serf_wan"] = json!(node.wan);
                     config["retry_interval_wan"] = json!("1s");
                     config["retry_join_wan"] =
@@ -109,8 +109,8 @@ impl Subject {
 
         federation.settle();
         let subject = Self { federation, consul: binary.is_some() };
-        for agent in subject.federation.nodes.iter().filter(|n| n.part == Part::Agent) {
-            wait("every node's health", SOON, || {
+        for agent in subject.federation.nodes.iter().filter(|n| n.role == NodeKind::Agent) {
+            wait("every node's health", TEST_TIMEOUT, || {
                 let nodes = subject.federation.nodes.iter().filter(|n| n.dc == agent.dc).count();
                 let checks = agent.get("/v1/health/state/passing").json()?;
                 let serf = checks.as_array().map_or(0, |c| c.iter().filter(|c| c["CheckID"] == "serfHealth").count());

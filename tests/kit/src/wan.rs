@@ -27,7 +27,7 @@ const HEADER_BYTES: usize = 28;
 
 /// Direction of a packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Way {
+pub enum Direction {
     /// From the dialler to the gateway.
     Out,
     /// From the gateway to the dialler.
@@ -40,7 +40,7 @@ struct Conditions {
     no_tcp: bool,
     dark: bool,
     /// Direction in which nothing passes.
-    hushed: Option<Way>,
+    hushed: Option<Direction>,
     /// One way.
     delay: Duration,
     jitter: Duration,
@@ -107,14 +107,14 @@ impl Shared {
     }
 
     /// Waits until TCP passes in this direction.
-    async fn speaks(&self, direction: Way) {
+    async fn speaks(&self, direction: Direction) {
         let passes = |c: &Conditions| !c.dark && !c.no_tcp && c.hushed != Some(direction);
         // Cannot fail: `self` holds the sender.
         let _ = self.conditions.subscribe().wait_for(passes).await;
     }
 
     /// Arrival time of a UDP packet; `None`: lost.
-    fn packet(&self, direction: Way, len: usize) -> Option<Instant> {
+    fn packet(&self, direction: Direction, len: usize) -> Option<Instant> {
         self.packets.fetch_add(1, Ordering::SeqCst);
         let arrives = self.fate(direction, len);
         if arrives.is_none() {
@@ -132,7 +132,7 @@ impl Shared {
         })
     }
 
-    fn fate(&self, direction: Way, len: usize) -> Option<Instant> {
+    fn fate(&self, direction: Direction, len: usize) -> Option<Instant> {
         let c = self.now();
         if c.no_udp
             || c.dark
@@ -238,8 +238,7 @@ impl Wan {
     }
 
     /// Blocks one direction only; `None`: neither.
-    // rename-later: block_direction
-    pub fn hush(&self, direction: Option<Way>) {
+    pub fn block_direction(&self, direction: Option<Direction>) {
         self.set(|c| c.hushed = direction);
     }
 
@@ -249,15 +248,13 @@ impl Wan {
     }
 
     /// Leads all packets and new TCP connections to another gateway, as a load balancer whose health check failed.
-    // rename-later: set_target
-    pub fn lead_to(&self, target: SocketAddr) {
+    pub fn set_target(&self, target: SocketAddr) {
         *self.shared.target.lock() = target;
         self.rebind();
     }
 
     /// Gives flows this source address. On Linux, all of 127.0.0.0/8 is local.
-    // rename-later: set_source
-    pub fn move_to(&self, source: IpAddr) {
+    pub fn set_source(&self, source: IpAddr) {
         *self.shared.source.lock() = Some(source);
         self.rebind();
     }
@@ -359,7 +356,7 @@ impl Flow {
             let mut buffer = vec![0; 65536];
             loop {
                 let Ok((len, _)) = far.recv_from(&mut buffer).await else { continue };
-                if let Some(due) = shared.packet(Way::Back, len) {
+                if let Some(due) = shared.packet(Direction::Back, len) {
                     let _ = back.try_send((due, buffer[..len].to_vec()));
                 }
             }
@@ -387,7 +384,7 @@ async fn udp(near: Arc<UdpSocket>, shared: Arc<Shared>) {
         if let Some(id) = first_of_quic(&buffer[..len]) {
             shared.handshakes.lock().insert(id);
         }
-        let Some(due) = shared.packet(Way::Out, len) else { continue };
+        let Some(due) = shared.packet(Direction::Out, len) else { continue };
         let flow = match flows.entry(from) {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(new) => new.insert(Flow::new(&near, from, &shared).await),
@@ -405,15 +402,15 @@ async fn tcp(listener: TcpListener, shared: Arc<Shared>, cut: watch::Receiver<u6
         tokio::spawn(async move {
             let passed = async {
                 // While blocked, the SYN is lost and retransmitted.
-                shared.speaks(Way::Out).await;
+                shared.speaks(Direction::Out).await;
                 shared.dialled.fetch_add(1, Ordering::SeqCst);
                 let target = *shared.target.lock();
                 let Ok(server) = TcpStream::connect(target).await else { return };
                 let ((client_in, client_out), (server_in, server_out)) = (client.into_split(), server.into_split());
                 // Half-close: each end learns of the other's end after all earlier data.
                 tokio::join!(
-                    pour(client_in, server_out, &shared, Way::Out),
-                    pour(server_in, client_out, &shared, Way::Back)
+                    pour(client_in, server_out, &shared, Direction::Out),
+                    pour(server_in, client_out, &shared, Direction::Back)
                 );
             };
             tokio::select! {
@@ -429,7 +426,7 @@ async fn pour(
     mut from: tokio::net::tcp::OwnedReadHalf,
     mut to: tokio::net::tcp::OwnedWriteHalf,
     shared: &Shared,
-    direction: Way,
+    direction: Direction,
 ) {
     let (queue, mut waiting) = mpsc::channel::<(Instant, Vec<u8>)>(256);
     let read = async move {

@@ -55,7 +55,10 @@ mod tests {
         assert!(check("b", "a", path, &mut claimed).is_ok());
         assert_eq!(Meta::read(&claimed).from.as_deref(), Some("b,a"));
         for bad in [headers(&[("causeway-dc", "c")]), headers(&[])] {
-            assert_eq!(check("b", "a", path, &mut bad.clone()).err().map(|s| Reason::of(&s)), Some(Reason::NoPath));
+            assert_eq!(
+                check("b", "a", path, &mut bad.clone()).err().map(|s| Reason::from_status(&s)),
+                Some(Reason::NoPath)
+            );
         }
         assert!(check("b", "a", path, &mut headers(&[("causeway-dc", "b"), ("causeway-hops", "8")])).is_err());
         assert!(check("b", "a", "/causeway.raft.v1.Raft/Vote", &mut ours).is_err());

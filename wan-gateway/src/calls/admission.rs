@@ -27,7 +27,7 @@ pub fn class(path: &str) -> Result<Class, Status> {
     let Some(row) = method::find(path) else {
         return Err(Status::unimplemented(format!("{path} is not known to this gateway: upgrade it")));
     };
-    if !row.crosses {
+    if !row.is_cross_datacenter {
         return Err(Reason::Refused.status(format!("{path} does not cross between datacenters")));
     }
     let (priority, repeatable) = match row.kind {
@@ -68,7 +68,7 @@ mod tests {
         for path in
             ["/causeway.raft.v1.Raft/Vote", "/causeway.federation.v1.Gossip/Echo", "/causeway.status.v1.Status/Stats"]
         {
-            assert_eq!(class(path).err().map(|s| Reason::of(&s)), Some(Reason::Refused), "{path}");
+            assert_eq!(class(path).err().map(|s| Reason::from_status(&s)), Some(Reason::Refused), "{path}");
         }
         assert_eq!(class("/x.Y/Z").err().map(|s| s.code()), Some(tonic::Code::Unimplemented));
     }

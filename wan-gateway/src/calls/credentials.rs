@@ -110,7 +110,7 @@ pub(crate) fn derive(headers: &mut HeaderMap, secrets: &BTreeSet<String>) {
         return;
     }
     // A value that is no text is no token; its bytes must not leave either.
-    let derived = DerivedToken::new(&String::from_utf8_lossy(token.as_bytes()), to).text();
+    let derived = DerivedToken::new(&String::from_utf8_lossy(token.as_bytes()), to).to_text();
     let mut value = HeaderValue::try_from(derived).unwrap_or(HeaderValue::from_static("derived:"));
     value.set_sensitive(true);
     headers.insert(TOKEN, value);
@@ -174,12 +174,12 @@ mod tests {
             let tokens: Vec<_> = headers.get_all(TOKEN).iter().map(|v| v.to_str().unwrap_or("?").to_owned()).collect();
             tokens.join(" ")
         };
-        assert_eq!(sent("dc2", SECRET.as_bytes()), DerivedToken::new(SECRET, "dc2").text());
+        assert_eq!(sent("dc2", SECRET.as_bytes()), DerivedToken::new(SECRET, "dc2").to_text());
         assert!(sent("dc2", b"\xff").starts_with("derived:"));
         assert!(sent("old", SECRET.as_bytes()).contains(SECRET));
 
         // A token derived by another datacenter is not forwarded.
-        let theirs = DerivedToken::new(SECRET, "dc3").text();
+        let theirs = DerivedToken::new(SECRET, "dc3").to_text();
         let mut headers = HeaderMap::new();
         headers.insert(DATACENTER, HeaderValue::from_static("dc3"));
         headers.insert(TOKEN, HeaderValue::try_from(&theirs).unwrap());

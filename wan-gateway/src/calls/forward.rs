@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use causeway_proto::channel::{Request, Response};
-use causeway_proto::meta::{CALL, IdempotencyKey, Meta};
+use causeway_proto::meta::{IDEMPOTENCY_KEY, IdempotencyKey, Meta};
 use causeway_proto::method::Kind;
 use causeway_proto::rejection::{self, Reason};
 use causeway_proto::trace;
@@ -151,8 +151,8 @@ async fn attempt_all(
     }
 
     // The servers recognise a retried write by this key.
-    let idempotency_key =
-        (class.kind == Kind::Write).then(|| meta.call.unwrap_or_else(|| IdempotencyKey::new(rand::random())));
+    let idempotency_key = (class.kind == Kind::Write)
+        .then(|| meta.idempotency_key.unwrap_or_else(|| IdempotencyKey::new(rand::random())));
     let keyed = idempotency_key.map(|idempotency_key| (idempotency_key, Instant::now()));
     frame::request_head(parts.uri.path(), &parts.headers)
         .map_err(|error| Reason::TooLarge.status(error.to_string()))?;
@@ -184,7 +184,7 @@ async fn attempt_all(
         Some(outcome) => outcome,
         None => Err(deadline_exceeded(target)),
     };
-    if outcome.as_ref().is_err_and(|status| Reason::of(status) == Reason::Unreachable)
+    if outcome.as_ref().is_err_and(|status| Reason::from_status(status) == Reason::Unreachable)
         && started.elapsed() >= LONG_WAIT_THRESHOLD
     {
         // All calls that waited for a link fail at once. Spread them, so that local calls are not delayed by hundreds of refusals.
@@ -231,13 +231,13 @@ impl OutboundCall<'_> {
             return frame::request_head(self.parts.uri.path(), &self.parts.headers);
         };
         let mut headers = self.parts.headers.clone();
-        headers.insert(CALL, idempotency_key.aged(since.elapsed()).value());
+        headers.insert(IDEMPOTENCY_KEY, idempotency_key.aged(since.elapsed()).header_value());
         frame::request_head(self.parts.uri.path(), &headers)
     }
 
     /// Turns an error into an uncertain outcome if the write was sent, and may have been executed.
     fn or_uncertain(&self, status: Status) -> Status {
-        let silent = matches!(Reason::of(&status), Reason::Unreachable | Reason::Deadline);
+        let silent = matches!(Reason::from_status(&status), Reason::Unreachable | Reason::Deadline);
         if !silent || self.sent.load(Ordering::Relaxed) == 0 {
             return status;
         }
@@ -247,7 +247,7 @@ impl OutboundCall<'_> {
 
 /// Error for a write that may have been executed.
 fn uncertain_outcome(reason: &Status) -> Status {
-    Reason::Doubtful.status(format!("{}; the write may or may not have happened", reason.message()))
+    Reason::OutcomeUnknown.status(format!("{}; the write may or may not have happened", reason.message()))
 }
 
 /// Returns the first response from any link. An idempotent call is hedged over another link as soon as its link falls silent. While all
@@ -564,8 +564,9 @@ impl ForwardedResponse {
     /// Error of the other datacenter if it did not execute the call: overloaded, or no server available.
     fn refusal(&self) -> Option<Status> {
         let (_, headers) = self.head.as_ref().filter(|_| self.stage == Stage::Over)?;
-        let away =
-            |status: &Status| matches!(Reason::of(status), Reason::Overloaded | Reason::Unreachable | Reason::Draining);
+        let away = |status: &Status| {
+            matches!(Reason::from_status(status), Reason::Overloaded | Reason::Unreachable | Reason::Draining)
+        };
         Status::from_header_map(headers).filter(away)
     }
 

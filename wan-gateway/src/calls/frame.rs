@@ -11,8 +11,7 @@ const TRAILERS: u8 = 3;
 /// Length of the prefix in bytes: kind and length (big endian).
 const PREFIX_BYTES: usize = 5;
 /// Largest encoded headers of a call, in bytes.
-// rename-later: MAX_HEAD_BYTES
-pub const MAX_HEAD: usize = 64 << 10;
+pub const MAX_HEAD_BYTES: usize = 64 << 10;
 /// Largest `DATA` payload sent, in bytes.
 pub const MAX_DATA_BYTES: usize = 256 << 10;
 
@@ -78,7 +77,7 @@ fn encode(kind: u8, path: &str, status: u16, headers: &HeaderMap) -> Result<Byte
         .collect();
     let message = HeadMessage { path: path.to_owned(), status: u32::from(status), headers };
     let len = prost::Message::encoded_len(&message);
-    if len > MAX_HEAD {
+    if len > MAX_HEAD_BYTES {
         return Err(FrameError::Long(len));
     }
     let mut out = BytesMut::with_capacity(PREFIX_BYTES + len);
@@ -162,7 +161,7 @@ impl Decoder {
                 let len = self.gathered.get_u32() as usize;
                 self.gathered.clear();
                 match (kind, self.stage) {
-                    (HEAD, Stage::Head) | (TRAILERS, Stage::Body) if len <= MAX_HEAD => {}
+                    (HEAD, Stage::Head) | (TRAILERS, Stage::Body) if len <= MAX_HEAD_BYTES => {}
                     (HEAD, Stage::Head) | (TRAILERS, Stage::Body) => return Err(FrameError::Long(len)),
                     (DATA, Stage::Body) => {}
                     _ => return Err(FrameError::Kind(kind)),

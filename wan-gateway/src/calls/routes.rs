@@ -88,7 +88,7 @@ impl Routes {
     pub(crate) fn request_link(&self, datacenter: &str) {
         if let Some(link_requests) = &self.link_requests {
             // If the queue is full, callers ask again with the next table.
-            let _ = link_requests.try_send(LinkEvent::Wanted(datacenter.to_owned()));
+            let _ = link_requests.try_send(LinkEvent::LinkRequested(datacenter.to_owned()));
         }
     }
 

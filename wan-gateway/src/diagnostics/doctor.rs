@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
 
 use causeway_certs::verify;
-use causeway_proto::federation::v1::{LinkStatus, SiteState, SiteStatus};
+use causeway_proto::federation::v1::{GatewayState, GatewayStatus, LinkStatus};
 use causeway_util::duration;
 use rustls_pki_types::UnixTime;
 
@@ -142,7 +142,7 @@ pub(crate) fn needs_certificate(datacenter: &str) -> String {
 /// Expiry of our certificate as text; `None`: it has expired by our clock.
 pub(crate) fn valid_until(not_after: SystemTime, now: SystemTime) -> Option<String> {
     let end = not_after.duration_since(SystemTime::UNIX_EPOCH).ok().filter(|_| now < not_after)?;
-    Some(verify::written(UnixTime::since_unix_epoch(end)))
+    Some(verify::format_time(UnixTime::since_unix_epoch(end)))
 }
 
 /// Advice if others reject our own datacenter's certificate. `valid_until`: set if they consider it expired or premature, but it is valid
@@ -279,7 +279,7 @@ impl Address {
 }
 
 /// Whether a gateway has a UDP link that it dialled: then it may be behind a firewall, and need not be reachable.
-fn dials_us(status: &SiteStatus, gateway: &str) -> bool {
+fn dials_us(status: &GatewayStatus, gateway: &str) -> bool {
     let quic = TransportKind::Quic.as_str();
     let up = |link: &&LinkStatus| link.gateway == gateway && link.transport == quic && link.state == State::Up.as_str();
     status.links.iter().filter(up).any(|link| !link.dialled)
@@ -301,17 +301,17 @@ type DialResult = (Option<String>, Result<(), Fault>);
 
 /// Checks the link to another datacenter, and combines the results of all transports into advice. `own`: our datacenter; `linked`: the
 /// datacenters linked now.
-fn link(own: &str, status: &SiteStatus, dialled: &[DialResult], linked: &BTreeSet<String>) -> Option<Finding> {
-    let record = status.site.as_ref()?;
+fn link(own: &str, status: &GatewayStatus, dialled: &[DialResult], linked: &BTreeSet<String>) -> Option<Finding> {
+    let record = status.record.as_ref()?;
     let dc = record.datacenter.as_str();
     let finding = |verdict, found: String, advice: &str| Some(Finding::new(verdict, "link", dc, found, advice));
     match status.state() {
-        SiteState::Linked => return finding(CheckResult::Pass, format!("up, by {}", status.path), ""),
-        SiteState::Left => {
+        GatewayState::Linked => return finding(CheckResult::Pass, format!("up, by {}", status.path), ""),
+        GatewayState::Left => {
             let advice = "start a gateway there, where it is to be back";
             return finding(CheckResult::Skip, "its gateways left the federation in good order".to_owned(), advice);
         }
-        SiteState::Unreachable | SiteState::Unspecified => {}
+        GatewayState::Unreachable | GatewayState::Unspecified => {}
     }
 
     let since = duration::format(Duration::from_secs(status.since_ms / 1000));
@@ -665,7 +665,7 @@ mod tests {
             dialled,
             ..LinkStatus::default()
         };
-        let status = |links: &[LinkStatus]| SiteStatus { links: links.to_vec(), ..SiteStatus::default() };
+        let status = |links: &[LinkStatus]| GatewayStatus { links: links.to_vec(), ..GatewayStatus::default() };
         assert!(dials_us(&status(&[link(true, "tcp"), link(false, "quic")]), "g"));
         assert!(!dials_us(&status(&[link(true, "quic"), link(false, "tcp")]), "g"));
         assert!(!dials_us(&status(&[link(false, "quic")]), "other"));
@@ -681,8 +681,8 @@ mod tests {
             name: "g".into(),
             addresses: addresses.iter().map(|address| (*address).to_owned()).collect(),
         };
-        let status = |state: SiteState, addresses: &[&str]| SiteStatus {
-            site: Some(GatewayRecord {
+        let status = |state: GatewayState, addresses: &[&str]| GatewayStatus {
+            record: Some(GatewayRecord {
                 datacenter: "dc2".into(),
                 gateways: vec![gateway(addresses)],
                 ..GatewayRecord::default()
@@ -690,17 +690,17 @@ mod tests {
             state: state.into(),
             since_ms: 31_000,
             path: "quic".into(),
-            ..SiteStatus::default()
+            ..GatewayStatus::default()
         };
         let linked = BTreeSet::from(["dc3".to_owned()]);
-        let judge = |status: &SiteStatus, results: &[Result<(), Fault>], linked: &BTreeSet<String>| {
+        let judge = |status: &GatewayStatus, results: &[Result<(), Fault>], linked: &BTreeSet<String>| {
             let results: Vec<DialResult> = results.iter().map(|result| (Some("dc2".to_owned()), *result)).collect();
             let found = link("dc1", status, &results, linked).unwrap();
             format!("{} {} -> {}", found.verdict.as_str(), found.found, found.advice)
         };
-        assert_eq!(judge(&status(SiteState::Linked, &["a:1"]), &[], &linked), "PASS up, by quic -> ");
-        assert!(judge(&status(SiteState::Left, &["a:1"]), &[], &linked).starts_with("SKIP its gateways left"));
-        let cut = status(SiteState::Unreachable, &["a:1"]);
+        assert_eq!(judge(&status(GatewayState::Linked, &["a:1"]), &[], &linked), "PASS up, by quic -> ");
+        assert!(judge(&status(GatewayState::Left, &["a:1"]), &[], &linked).starts_with("SKIP its gateways left"));
+        let cut = status(GatewayState::Unreachable, &["a:1"]);
         let silent = judge(&cut, &[Err(Fault::Silent), Err(Fault::Silent)], &linked);
         assert!(silent.starts_with("FAIL none for 31s: its gateway does not answer, while links to dc3"), "{silent}");
         assert!(silent.contains("is its line up?"), "{silent}");
@@ -714,7 +714,7 @@ mod tests {
             assert!(found.starts_with("FAIL none for 31s ->") && found.contains(words), "{found}");
         }
         assert!(judge(&cut, &[Err(Fault::Silent)], &BTreeSet::new()).starts_with("FAIL none for 31s ->"));
-        let outbound = judge(&status(SiteState::Unreachable, &[]), &[], &linked);
+        let outbound = judge(&status(GatewayState::Unreachable, &[]), &[], &linked);
         assert!(outbound.starts_with("FAIL") && outbound.contains("`causeway federation doctor dc1`"), "{outbound}");
     }
 }

@@ -5,7 +5,7 @@ pub(crate) mod recorder;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-use causeway_proto::federation::v1::{SiteChange, SiteState, SiteStatus};
+use causeway_proto::federation::v1::{GatewayState, GatewayStatus, PathChange};
 
 /// Most changes kept.
 const MAX_CHANGES: usize = 10_000;
@@ -15,7 +15,7 @@ const RETENTION_MS: u64 = 24 * 3600 * 1000;
 /// State of a datacenter, and the path to it.
 #[derive(Debug, PartialEq, Eq)]
 struct LastSeen {
-    state: SiteState,
+    state: GatewayState,
     path: String,
     /// Whether the reason is known.
     explained: bool,
@@ -27,7 +27,7 @@ const RESTART_REASON: &str = "this gateway was restarted";
 /// Changes of state and path, as seen by this gateway.
 #[derive(Debug, Default)]
 pub struct History {
-    changes: VecDeque<SiteChange>,
+    changes: VecDeque<PathChange>,
     /// Incremented when the changes differ.
     revision: u64,
     /// Whether nothing was recorded since the restart.
@@ -41,8 +41,8 @@ pub struct History {
 
 impl History {
     /// Restores the result of [`History::changes`] after a restart.
-    pub fn resume(changes: Vec<SiteChange>, since: u64) -> Self {
-        let entry = |change: &SiteChange| {
+    pub fn resume(changes: Vec<PathChange>, since: u64) -> Self {
+        let entry = |change: &PathChange| {
             let seen = LastSeen { state: change.state(), path: change.path.clone(), explained: true };
             (change.datacenter.clone(), seen)
         };
@@ -52,7 +52,7 @@ impl History {
     }
 
     /// Records the status of all datacenters; returns whether it has changed.
-    pub fn record(&mut self, unix_ms: u64, statuses: &[SiteStatus]) -> bool {
+    pub fn record(&mut self, unix_ms: u64, statuses: &[GatewayStatus]) -> bool {
         let digest = digest(statuses);
         if digest == self.digest {
             return false;
@@ -71,7 +71,7 @@ impl History {
         self.resumed = false;
 
         let shown: BTreeSet<&str> =
-            statuses.iter().filter_map(|s| Some(s.site.as_ref()?.datacenter.as_str())).collect();
+            statuses.iter().filter_map(|s| Some(s.record.as_ref()?.datacenter.as_str())).collect();
         self.last_seen.retain(|name, _| shown.contains(name.as_str()));
         while self.changes.len() > MAX_CHANGES
             || self.changes.front().is_some_and(|first| first.time_ms + RETENTION_MS < unix_ms)
@@ -83,8 +83,8 @@ impl History {
         true
     }
 
-    fn record_change(&mut self, unix_ms: u64, status: &SiteStatus) {
-        let Some(record) = &status.site else { return };
+    fn record_change(&mut self, unix_ms: u64, status: &GatewayStatus) {
+        let Some(record) = &status.record else { return };
         let state = status.state();
         let path = path(status);
         let reason = reason(status);
@@ -105,12 +105,12 @@ impl History {
             return;
         }
 
-        let restarted = self.resumed && reason.is_empty() && state == SiteState::Unreachable;
+        let restarted = self.resumed && reason.is_empty() && state == GatewayState::Unreachable;
         self.revision += 1;
-        self.changes.push_back(SiteChange {
+        self.changes.push_back(PathChange {
             datacenter: record.datacenter.clone(),
             time_ms: unix_ms,
-            was: before.map_or(SiteState::Unspecified, |before| before.state).into(),
+            was: before.map_or(GatewayState::Unspecified, |before| before.state).into(),
             was_path: before.map(|before| before.path.clone()).unwrap_or_default(),
             state: state.into(),
             path: seen.path.clone(),
@@ -131,7 +131,7 @@ impl History {
     }
 
     /// The latest changes, oldest first, limited to this number; and the time since which none is missing, in Unix milliseconds.
-    pub fn changes(&self, limit: usize) -> (Vec<SiteChange>, u64) {
+    pub fn changes(&self, limit: usize) -> (Vec<PathChange>, u64) {
         let left_out = self.changes.len().saturating_sub(limit);
         let since =
             if left_out == 0 { self.since } else { self.changes.get(left_out).map_or(0, |first| first.time_ms) };
@@ -140,16 +140,16 @@ impl History {
 }
 
 /// Transport of the link, or its relay.
-fn path(status: &SiteStatus) -> &str {
+fn path(status: &GatewayStatus) -> &str {
     match status.state() {
-        SiteState::Linked => status.path.split(',').next().unwrap_or_default(),
+        GatewayState::Linked => status.path.split(',').next().unwrap_or_default(),
         _ => "",
     }
 }
 
 /// Reason for the current state or path.
-fn reason(status: &SiteStatus) -> &str {
-    if status.state() != SiteState::Linked {
+fn reason(status: &GatewayStatus) -> &str {
+    if status.state() != GatewayState::Linked {
         return &status.last_error;
     }
     let link = status.links.iter().find(|link| link.chosen);
@@ -163,8 +163,8 @@ fn reason(status: &SiteStatus) -> &str {
 }
 
 /// Hash of the status without measured values.
-fn digest(statuses: &[SiteStatus]) -> u64 {
-    let mut sorted: Vec<_> = statuses.iter().filter_map(|status| Some((status.site.as_ref()?, status))).collect();
+fn digest(statuses: &[GatewayStatus]) -> u64 {
+    let mut sorted: Vec<_> = statuses.iter().filter_map(|status| Some((status.record.as_ref()?, status))).collect();
     sorted.sort_by_key(|(record, _)| &record.datacenter);
     let mut hasher = DefaultHasher::new();
     for (record, status) in sorted {
@@ -187,7 +187,7 @@ mod tests {
 
     use super::*;
 
-    fn status(state: SiteState, path: &str, reason: &str) -> SiteStatus {
+    fn status(state: GatewayState, path: &str, reason: &str) -> GatewayStatus {
         let record = GatewayRecord { datacenter: "dc2".into(), ..GatewayRecord::default() };
         let link = LinkStatus {
             chosen: true,
@@ -195,21 +195,21 @@ mod tests {
             fallback_reason: reason.into(),
             ..LinkStatus::default()
         };
-        SiteStatus {
-            site: Some(record),
+        GatewayStatus {
+            record: Some(record),
             state: state.into(),
             path: path.into(),
             last_error: reason.into(),
             links: vec![link],
-            ..SiteStatus::default()
+            ..GatewayStatus::default()
         }
     }
 
     #[test]
     fn an_outage_is_still_to_be_read_when_it_is_over() {
         let mut history = History::default();
-        let linked = SiteState::Linked;
-        let cut = SiteState::Unreachable;
+        let linked = GatewayState::Linked;
+        let cut = GatewayState::Unreachable;
         let shown = [
             (1000, status(linked, "quic", "")),
             (2000, status(linked, "tcp", "no answer to probes")),
@@ -220,7 +220,7 @@ mod tests {
         for (at, current) in shown {
             assert!(history.record(at, std::slice::from_ref(&current)));
             assert_eq!(history.index(), at);
-            let same = SiteStatus { rtt_us: 7, since_ms: 9, ..current };
+            let same = GatewayStatus { rtt_us: 7, since_ms: 9, ..current };
             assert!(!history.record(at + 50, &[same]), "a round trip is no change");
         }
         let (changes, since) = history.changes(10);
@@ -235,7 +235,7 @@ mod tests {
                 (4000, "", "quic", ""),
             ]
         );
-        assert_eq!((since, changes[0].was(), changes[3].was()), (1000, SiteState::Unspecified, cut));
+        assert_eq!((since, changes[0].was(), changes[3].was()), (1000, GatewayState::Unspecified, cut));
         // The reason that became known later counts as a new change.
         assert_eq!(changes.iter().map(|change| change.index).collect::<Vec<_>>(), [1000, 2000, 3100, 4000]);
         let (last, since) = history.changes(2);
@@ -245,25 +245,25 @@ mod tests {
     #[test]
     fn a_restart_loses_nothing_and_is_recorded_itself() {
         let mut history = History::default();
-        history.record(1000, &[status(SiteState::Linked, "quic", "")]);
-        history.record(2000, &[status(SiteState::Linked, "tcp", "no answer to probes")]);
+        history.record(1000, &[status(GatewayState::Linked, "quic", "")]);
+        history.record(2000, &[status(GatewayState::Linked, "tcp", "no answer to probes")]);
         let (before, since) = history.changes(usize::MAX);
         let resume = || History::resume(before.clone(), since);
 
         let mut same = resume();
-        same.record(3000, &[status(SiteState::Linked, "tcp", "no answer to probes")]);
+        same.record(3000, &[status(GatewayState::Linked, "tcp", "no answer to probes")]);
         assert_eq!((same.changes(usize::MAX), same.revision()), ((before.clone(), 1000), 0));
 
         let mut history = resume();
-        history.record(3000, &[status(SiteState::Unreachable, "", "")]);
-        history.record(4000, &[status(SiteState::Linked, "quic", "")]);
+        history.record(3000, &[status(GatewayState::Unreachable, "", "")]);
+        history.record(4000, &[status(GatewayState::Linked, "quic", "")]);
         let (changes, since) = history.changes(usize::MAX);
         assert_eq!((changes.len(), since), (4, 1000));
         assert_eq!(
             (changes[2].was(), &*changes[2].was_path, &*changes[2].reason),
-            (SiteState::Linked, "tcp", RESTART_REASON)
+            (GatewayState::Linked, "tcp", RESTART_REASON)
         );
-        assert_eq!((changes[3].was(), &*changes[3].reason), (SiteState::Unreachable, ""));
+        assert_eq!((changes[3].was(), &*changes[3].reason), (GatewayState::Unreachable, ""));
     }
 
     #[test]
@@ -271,11 +271,11 @@ mod tests {
         let mut history = History::default();
         for n in 1..=MAX_CHANGES as u64 + 5 {
             let path = if n % 2 == 0 { "quic" } else { "tcp" };
-            history.record(n, &[status(SiteState::Linked, path, "")]);
+            history.record(n, &[status(GatewayState::Linked, path, "")]);
         }
         let (changes, since) = history.changes(usize::MAX);
         assert_eq!((changes.len(), since), (MAX_CHANGES, 6));
-        history.record(RETENTION_MS + 100 + MAX_CHANGES as u64, &[status(SiteState::Left, "", "")]);
+        history.record(RETENTION_MS + 100 + MAX_CHANGES as u64, &[status(GatewayState::Left, "", "")]);
         let (changes, since) = history.changes(usize::MAX);
         assert_eq!((changes.len(), since), (1, RETENTION_MS + 100 + MAX_CHANGES as u64));
     }

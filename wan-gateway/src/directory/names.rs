@@ -13,8 +13,7 @@ pub(super) const MAX_CONTESTED: usize = 8;
 /// Claims in a gateway's record: two for each of two names.
 pub(super) const MAX_CLAIMS: usize = 4;
 /// Largest claim, in bytes.
-// rename-later: MAX_CLAIM_BYTES
-pub const MAX_CLAIM: usize = 512;
+pub const MAX_CLAIM_BYTES: usize = 512;
 /// Questions answered by one proof; gateways that were answered stop asking for a while.
 const MAX_ANSWERS: usize = 32;
 
@@ -223,14 +222,14 @@ mod tests {
             let old = GatewayRecord { gateway: "old".into(), ..gateway_record("dc2", "", &[]) };
             let all = [two, old, gateway_record("dc2", "one", &[]), gateway_record("dc3", "two", &[])];
             directory.merge_signed(now, 1, all.map(|record| (record, SignedRecord::default())).into());
-            let known = directory.sites().into_iter().skip(1);
+            let known = directory.all_records().into_iter().skip(1);
             known.map(|record| format!("{} {}", record.gateway, record.identity)).collect::<Vec<_>>()
         };
         assert_eq!(receive(&mut directory), ["dc2-one two", "old ", "dc3-two two"]);
 
         let holders = BTreeMap::from([("dc2".to_owned(), "one".to_owned())]);
         assert!(directory.assign_names(holders.clone()) && !directory.assign_names(holders));
-        assert_eq!(directory.sites().len(), 3, "what the second said is gone");
+        assert_eq!(directory.all_records().len(), 3, "what the second said is gone");
         assert_eq!(receive(&mut directory), ["dc2-one one", "old ", "dc3-two two"]);
         assert!(directory.assign_names(BTreeMap::new()));
         assert_eq!(receive(&mut directory), ["dc2-one two", "old ", "dc3-two two"]);

@@ -35,8 +35,7 @@ fn file(dir: &Path) -> PathBuf {
 /// Saved records.
 #[derive(Debug, Default)]
 pub(crate) struct SavedRecords {
-    // rename-later: records
-    pub(crate) sites: Vec<GatewayRecord>,
+    pub(crate) records: Vec<GatewayRecord>,
     /// Gateways that were ever linked, as `datacenter/gateway`.
     pub(crate) linked: BTreeSet<String>,
     /// Number of skipped records, too long or damaged.
@@ -57,7 +56,7 @@ pub(crate) fn load(dir: &Path) -> SavedRecords {
         tracing::warn!(
             path = %path.display(),
             %error,
-            read = saved.sites.len(),
+            read = saved.records.len(),
             "the file of known datacenters is damaged; the configured peers send the rest"
         );
     }
@@ -95,7 +94,7 @@ fn read(mut input: impl BufRead, saved: &mut SavedRecords) -> io::Result<()> {
                     continue;
                 }
                 match GatewayRecord::decode(bytes.as_slice()) {
-                    Ok(record) => saved.sites.push(record),
+                    Ok(record) => saved.records.push(record),
                     Err(_) => saved.skipped += 1,
                 }
             }
@@ -160,7 +159,7 @@ mod tests {
         let records = vec![record("b"), record("c")];
         let loaded = || {
             let saved = load(&dir);
-            (saved.sites, saved.skipped)
+            (saved.records, saved.skipped)
         };
         assert_eq!(loaded(), (vec![], 0));
 
@@ -194,6 +193,6 @@ mod tests {
         let long = GatewayRecord { datacenter: "c".into(), servers: vec![server], ..good.clone() };
         save(&dir, vec![long.clone(), good.clone(), long.clone(), long], Vec::new()).unwrap();
         let saved = load(&dir);
-        assert_eq!((saved.sites, saved.skipped), (vec![good], 3));
+        assert_eq!((saved.records, saved.skipped), (vec![good], 3));
     }
 }

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use causeway_proto::federation::v1::{Candidate, SiteState, SiteStatus};
+use causeway_proto::federation::v1::{Candidate, GatewayState, GatewayStatus};
 
 use super::NameStatus;
 
@@ -15,7 +15,7 @@ pub struct SiblingReports(BTreeMap<String, Report>);
 
 #[derive(Debug)]
 struct Report {
-    sites: Vec<SiteStatus>,
+    sites: Vec<GatewayStatus>,
     /// Why the sibling no longer answers. Its datacenters stay known then, but its links do not count.
     failure: Option<String>,
 }
@@ -24,17 +24,17 @@ struct Report {
 #[derive(Clone, Copy)]
 struct Entry<'a> {
     gateway: &'a str,
-    status: &'a SiteStatus,
+    status: &'a GatewayStatus,
     failure: Option<&'a str>,
 }
 
-fn datacenter(status: &SiteStatus) -> &str {
-    status.site.as_ref().map_or("", |record| record.datacenter.as_str())
+fn datacenter(status: &GatewayStatus) -> &str {
+    status.record.as_ref().map_or("", |record| record.datacenter.as_str())
 }
 
 impl Entry<'_> {
     fn is_linked(&self) -> bool {
-        self.failure.is_none() && self.status.state() == SiteState::Linked
+        self.failure.is_none() && self.status.state() == GatewayState::Linked
     }
 
     /// Order of preference: working links by their transport, then links that were lost with their gateway. Round trips are left out, so
@@ -58,7 +58,7 @@ impl Entry<'_> {
     }
 
     /// Our status of a datacenter that is reached through this sibling. `own`: the one without the sibling.
-    fn through(&self, own: Option<&SiteStatus>) -> SiteStatus {
+    fn through(&self, own: Option<&GatewayStatus>) -> GatewayStatus {
         let prefix = format!("through the gateway {} of this datacenter", self.gateway);
         let mut status = self.status.clone();
         for link in &mut status.links {
@@ -82,20 +82,21 @@ impl Entry<'_> {
     }
 
     /// Our status of a datacenter that only this sibling knows, and does not reach.
-    fn unreached(&self) -> SiteStatus {
-        let state = if self.status.state() == SiteState::Left { SiteState::Left } else { SiteState::Unreachable };
-        SiteStatus {
-            site: self.status.site.clone(),
+    fn unreached(&self) -> GatewayStatus {
+        let state =
+            if self.status.state() == GatewayState::Left { GatewayState::Left } else { GatewayState::Unreachable };
+        GatewayStatus {
+            record: self.status.record.clone(),
             state: state.into(),
             last_error: self.error(),
-            ..SiteStatus::default()
+            ..GatewayStatus::default()
         }
     }
 }
 
 impl SiblingReports {
     /// Replaces the report of a sibling.
-    pub fn received(&mut self, gateway: &str, statuses: Vec<SiteStatus>) {
+    pub fn received(&mut self, gateway: &str, statuses: Vec<GatewayStatus>) {
         self.0.insert(gateway.to_owned(), Report { sites: statuses, failure: None });
     }
 
@@ -115,7 +116,7 @@ impl SiblingReports {
     fn entries(&self) -> BTreeMap<&str, Vec<Entry<'_>>> {
         let mut all: BTreeMap<&str, Vec<Entry<'_>>> = BTreeMap::new();
         for (gateway, report) in &self.0 {
-            for status in report.sites.iter().filter(|status| !status.local && status.site.is_some()) {
+            for status in report.sites.iter().filter(|status| !status.local && status.record.is_some()) {
                 let entry = Entry { gateway, status, failure: report.failure.as_deref() };
                 all.entry(datacenter(status)).or_default().push(entry);
             }
@@ -144,7 +145,7 @@ impl SiblingReports {
                 Some(best) if best.is_linked() => {
                     known.insert(datacenter, NameStatus::Yes);
                 }
-                Some(best) if best.status.state() != SiteState::Left => {
+                Some(best) if best.status.state() != GatewayState::Left => {
                     known.entry(datacenter).or_insert(NameStatus::Yes);
                 }
                 _ => {}
@@ -153,17 +154,17 @@ impl SiblingReports {
     }
 
     /// Completes our own status of all datacenters: each is linked if any gateway of ours has a link, and known if any knows it.
-    pub fn complete_status(&self, statuses: &mut Vec<SiteStatus>) {
+    pub fn complete_status(&self, statuses: &mut Vec<GatewayStatus>) {
         for (name, entries) in self.entries() {
             let Some(best) = entries.first() else { continue };
             match statuses.iter_mut().find(|own| datacenter(own) == name) {
                 None if best.is_linked() => statuses.push(best.through(None)),
                 None => statuses.push(best.unreached()),
-                Some(own) if own.state() == SiteState::Linked => {}
+                Some(own) if own.state() == GatewayState::Linked => {}
                 Some(own) if best.is_linked() => *own = best.through(Some(&*own)),
-                Some(own) if own.state() == SiteState::Left => {}
+                Some(own) if own.state() == GatewayState::Left => {}
                 Some(own) if own.last_error.is_empty() => own.last_error = best.error(),
-                Some(own) if best.status.state() == SiteState::Linked => {
+                Some(own) if best.status.state() == GatewayState::Linked => {
                     own.last_error = format!("{}; {}", best.error(), own.last_error);
                 }
                 Some(_) => {}
@@ -172,8 +173,8 @@ impl SiblingReports {
 
         // Siblings of earlier releases send no record, which would name their neighbours.
         let answering = self.0.values().filter(|report| report.failure.is_none()).flat_map(|report| &report.sites);
-        let theirs = answering.filter(|status| status.local).filter_map(|status| status.site.as_ref());
-        if let Some(own) = statuses.iter_mut().find(|status| status.local).and_then(|status| status.site.as_mut()) {
+        let theirs = answering.filter(|status| status.local).filter_map(|status| status.record.as_ref());
+        if let Some(own) = statuses.iter_mut().find(|status| status.local).and_then(|status| status.record.as_mut()) {
             own.neighbours.extend(theirs.flat_map(|record| &record.neighbours).cloned());
             own.neighbours.sort_unstable();
             own.neighbours.dedup();
@@ -188,18 +189,18 @@ mod tests {
     use super::*;
 
     /// The status of dc2, with a link over this transport; `""`: it is unreachable.
-    fn dc2(transport: &str) -> SiteStatus {
+    fn dc2(transport: &str) -> GatewayStatus {
         let link = LinkStatus { transport: transport.to_owned(), chosen: true, ..LinkStatus::default() };
-        SiteStatus {
-            site: Some(GatewayRecord { datacenter: "dc2".into(), ..GatewayRecord::default() }),
-            state: if transport.is_empty() { SiteState::Unreachable } else { SiteState::Linked }.into(),
+        GatewayStatus {
+            record: Some(GatewayRecord { datacenter: "dc2".into(), ..GatewayRecord::default() }),
+            state: if transport.is_empty() { GatewayState::Unreachable } else { GatewayState::Linked }.into(),
             path: transport.to_owned(),
             links: if transport.is_empty() { Vec::new() } else { vec![link] },
-            ..SiteStatus::default()
+            ..GatewayStatus::default()
         }
     }
 
-    fn completed(reports: &SiblingReports, mut own: Vec<SiteStatus>) -> SiteStatus {
+    fn completed(reports: &SiblingReports, mut own: Vec<GatewayStatus>) -> GatewayStatus {
         reports.complete_status(&mut own);
         assert_eq!(own.len(), 1);
         own.remove(0)
@@ -216,7 +217,7 @@ mod tests {
         assert_eq!(completed(&reports, vec![dc2("relay")]), dc2("relay"));
         for own in [vec![], vec![dc2("")]] {
             let status = completed(&reports, own);
-            assert_eq!((status.state(), status.path.as_str()), (SiteState::Linked, "quic"));
+            assert_eq!((status.state(), status.path.as_str()), (GatewayState::Linked, "quic"));
             assert_eq!(status.links[0].reason, "through the gateway d of this datacenter: ");
         }
     }
@@ -233,7 +234,7 @@ mod tests {
         assert!(reports.linked().is_empty());
         for own in [vec![], vec![dc2("")]] {
             let status = completed(&reports, own);
-            assert_eq!(status.state(), SiteState::Unreachable);
+            assert_eq!(status.state(), GatewayState::Unreachable);
             assert_eq!(status.last_error, "the gateway a of this datacenter does not answer: connection refused");
         }
 

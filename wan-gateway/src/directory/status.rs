@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::{Duration, Instant};
 
-use causeway_proto::federation::v1::{Candidate, GatewayRecord, LinkStatus, SiteState, SiteStatus};
+use causeway_proto::federation::v1::{Candidate, GatewayRecord, GatewayState, GatewayStatus, LinkStatus};
 
 use super::{Directory, NameStatus};
 
@@ -34,17 +34,22 @@ pub struct LinkView {
 /// Tracks since when each datacenter has been in its state.
 #[derive(Debug, Default)]
 pub struct Status {
-    since: BTreeMap<String, (SiteState, Instant)>,
+    since: BTreeMap<String, (GatewayState, Instant)>,
 }
 
 impl Status {
     /// Status of all datacenters: our own first, then by state and round trip. Those known by hearsay only are left out.
-    pub fn show(&mut self, now: Instant, directory: &Directory, links: &BTreeMap<String, LinkView>) -> Vec<SiteStatus> {
+    pub fn show(
+        &mut self,
+        now: Instant,
+        directory: &Directory,
+        links: &BTreeMap<String, LinkView>,
+    ) -> Vec<GatewayStatus> {
         self.dated(now, Self::list(directory, links))
     }
 
     /// The first half of [`Status::show`]: the status of all datacenters without times, in no order.
-    pub fn list(directory: &Directory, links: &BTreeMap<String, LinkView>) -> Vec<SiteStatus> {
+    pub fn list(directory: &Directory, links: &BTreeMap<String, LinkView>) -> Vec<GatewayStatus> {
         let own = directory.own().datacenter.clone();
         let mut all = directory.counted(&BTreeSet::new());
         all.insert(&own, NameStatus::Yes);
@@ -58,18 +63,18 @@ impl Status {
         }
 
         let none = LinkView::default();
-        let mut out: Vec<SiteStatus> = Vec::with_capacity(all.len());
+        let mut out: Vec<GatewayStatus> = Vec::with_capacity(all.len());
         for (dc, known) in all {
             let link = links.get(dc).unwrap_or(&none);
             let local = dc == own;
             let state = match known {
-                _ if local || link.up => SiteState::Linked,
-                NameStatus::Left => SiteState::Left,
-                _ => SiteState::Unreachable,
+                _ if local || link.up => GatewayState::Linked,
+                NameStatus::Left => GatewayState::Left,
+                _ => GatewayState::Unreachable,
             };
 
-            out.push(SiteStatus {
-                site: directory
+            out.push(GatewayStatus {
+                record: directory
                     .merged(dc)
                     .or_else(|| Some(GatewayRecord { datacenter: dc.to_owned(), ..GatewayRecord::default() })),
                 state: state.into(),
@@ -89,10 +94,10 @@ impl Status {
     }
 
     /// The second half of [`Status::show`]: adds for how long each datacenter has been in its state, and sorts them.
-    pub fn dated(&mut self, now: Instant, mut statuses: Vec<SiteStatus>) -> Vec<SiteStatus> {
+    pub fn dated(&mut self, now: Instant, mut statuses: Vec<GatewayStatus>) -> Vec<GatewayStatus> {
         let mut before = std::mem::take(&mut self.since);
         for status in &mut statuses {
-            let Some(name) = status.site.as_ref().map(|record| record.datacenter.clone()) else { continue };
+            let Some(name) = status.record.as_ref().map(|record| record.datacenter.clone()) else { continue };
             let since = before.remove(&name).filter(|(state, _)| *state == status.state()).map_or(now, |(_, at)| at);
             status.since_ms = u64::try_from(now.saturating_duration_since(since).as_millis()).unwrap_or(u64::MAX);
             self.since.insert(name, (status.state(), since));
@@ -105,9 +110,9 @@ impl Status {
 
 /// A hash that changes when a datacenter appears, disappears or changes its state; never 0. Gateways with the same view return the same
 /// value.
-pub fn index(statuses: &[SiteStatus]) -> u64 {
+pub fn index(statuses: &[GatewayStatus]) -> u64 {
     let mut states: Vec<_> =
-        statuses.iter().filter_map(|s| Some((s.site.as_ref()?.datacenter.as_str(), s.state, s.local))).collect();
+        statuses.iter().filter_map(|s| Some((s.record.as_ref()?.datacenter.as_str(), s.state, s.local))).collect();
     states.sort_unstable();
     let mut hasher = DefaultHasher::new();
     states.hash(&mut hasher);
@@ -143,20 +148,20 @@ mod tests {
 
         let listed = status.show(now + Duration::from_secs(3), &directory, &links);
         let states: Vec<_> =
-            listed.iter().map(|s| (s.site.as_ref().unwrap().datacenter.as_str(), s.state(), s.since_ms)).collect();
+            listed.iter().map(|s| (s.record.as_ref().unwrap().datacenter.as_str(), s.state(), s.since_ms)).collect();
         assert_eq!(
             states,
             [
-                ("a", SiteState::Linked, 3000),
-                ("c", SiteState::Linked, 3000),
-                ("b", SiteState::Unreachable, 3000),
-                ("d", SiteState::Left, 3000)
+                ("a", GatewayState::Linked, 3000),
+                ("c", GatewayState::Linked, 3000),
+                ("b", GatewayState::Unreachable, 3000),
+                ("d", GatewayState::Left, 3000)
             ]
         );
 
         let listed = status.show(now + Duration::from_secs(4), &directory, &BTreeMap::new());
-        let c = listed.iter().find(|s| s.site.as_ref().unwrap().datacenter == "c").unwrap();
-        assert_eq!((c.state(), c.since_ms), (SiteState::Unreachable, 0));
+        let c = listed.iter().find(|s| s.record.as_ref().unwrap().datacenter == "c").unwrap();
+        assert_eq!((c.state(), c.since_ms), (GatewayState::Unreachable, 0));
     }
 
     #[test]
@@ -166,8 +171,9 @@ mod tests {
         let refused = LinkView { name_taken: "two datacenters answer to it".into(), ..LinkView::default() };
         let links = BTreeMap::from([("b".to_owned(), refused), ("c".to_owned(), LinkView::default())]);
         let status = Status::default().show(Instant::now(), &directory, &links);
-        let names: Vec<_> = status.iter().map(|s| (s.site.as_ref().unwrap().datacenter.as_str(), s.state())).collect();
-        assert_eq!(names, [("a", SiteState::Linked), ("b", SiteState::Unreachable)]);
+        let names: Vec<_> =
+            status.iter().map(|s| (s.record.as_ref().unwrap().datacenter.as_str(), s.state())).collect();
+        assert_eq!(names, [("a", GatewayState::Linked), ("b", GatewayState::Unreachable)]);
         assert_eq!(status[1].name_taken, "two datacenters answer to it");
     }
 }

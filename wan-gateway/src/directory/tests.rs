@@ -15,8 +15,8 @@ fn a_catalog_is_an_update_that_keeps_the_digest() {
     let now = Instant::now_for_tests();
     let mut a = Directory::new("a", "g", 5, vec![]);
     let mut b = Directory::new("b", "g", 6, vec![]);
-    b.merge(now, HUB, a.sites());
-    a.merge(now, HUB, b.sites());
+    b.merge(now, HUB, a.all_records());
+    a.merge(now, HUB, b.all_records());
     let digest = a.digest();
     let before = a.own().clone();
     assert_eq!(digest, b.digest());
@@ -24,7 +24,7 @@ fn a_catalog_is_an_update_that_keeps_the_digest() {
     a.catalog(CatalogSummary { index: 7, services: 3, ..CatalogSummary::default() });
     assert_eq!(a.digest(), digest);
     let reported = b.merge(now, HUB, vec![a.own().clone()]);
-    assert!(reported.news.len() == 1 && !reported.ways, "{reported:?}");
+    assert!(reported.updates.len() == 1 && !reported.topology_changed, "{reported:?}");
     assert_eq!(b.digest(), digest);
     assert_eq!(b.merged("a").unwrap().catalog.unwrap().index, 7);
 
@@ -35,7 +35,7 @@ fn a_catalog_is_an_update_that_keeps_the_digest() {
     // A new version includes the current catalog.
     a.update(Vec::new(), BTreeSet::from(["b".to_owned()]));
     let reported = b.merge(now, HUB, vec![a.own().clone()]);
-    assert!(reported.news.len() == 1 && reported.ways);
+    assert!(reported.updates.len() == 1 && reported.topology_changed);
     assert_eq!(b.merged("a").unwrap().catalog.unwrap().services, 3);
 
     // Of two gateways of a datacenter, the more recent summary counts.
@@ -94,7 +94,7 @@ fn the_higher_record_wins_in_any_order() {
             other.merge(now, HUB, chunk.to_vec());
             other.check_invariants();
         }
-        assert_eq!(other.sites(), first.sites(), "seed {seed}");
+        assert_eq!(other.all_records(), first.all_records(), "seed {seed}");
         assert_eq!(other.digest(), first.digest(), "seed {seed}");
     }
 }
@@ -120,7 +120,7 @@ fn invariants_hold_for_records_of_any_origin() {
             match rng.random_range(0..20) {
                 0 => _ = directory.distrust(&BTreeSet::from([Vec::new()])),
                 1 => _ = directory.forget_hearsay_from(&BTreeSet::from([peer.to_owned()])),
-                2 => _ = directory.expire(now + TOMBSTONE, |_| false),
+                2 => _ = directory.expire(now + TOMBSTONE_TTL, |_| false),
                 3..6 => _ = directory.merge_signed(now, HUB.unix_ms, vec![(record, SignedRecord::default())]),
                 _ => _ = directory.merge(now, Source { datacenter: peer, ..HUB }, vec![record]),
             }
@@ -136,10 +136,10 @@ fn invariants_hold_for_records_of_any_origin() {
 fn an_update_is_reported_once() {
     let now = Instant::now_for_tests();
     let mut d = Directory::new("own", "g", 1, vec![]);
-    assert_eq!(d.merge(now, HUB, vec![gateway_record("b", "g", 1, 1)]).news.len(), 1);
-    assert_eq!(d.merge(now, HUB, vec![gateway_record("b", "g", 1, 1)]).news.len(), 0);
-    assert_eq!(d.merge(now, HUB, vec![gateway_record("b", "g", 2, 1)]).news.len(), 1);
-    assert_eq!(d.merge(now, HUB, vec![gateway_record("b", "g", 1, 9)]).news.len(), 0);
+    assert_eq!(d.merge(now, HUB, vec![gateway_record("b", "g", 1, 1)]).updates.len(), 1);
+    assert_eq!(d.merge(now, HUB, vec![gateway_record("b", "g", 1, 1)]).updates.len(), 0);
+    assert_eq!(d.merge(now, HUB, vec![gateway_record("b", "g", 2, 1)]).updates.len(), 1);
+    assert_eq!(d.merge(now, HUB, vec![gateway_record("b", "g", 1, 9)]).updates.len(), 0);
 }
 
 #[test]
@@ -147,7 +147,7 @@ fn nobody_speaks_for_us() {
     let now = Instant::now_for_tests();
     let mut d = Directory::new("own", "g", 5, vec!["1.2.3.4:1".into()]);
     let merged = d.merge(now, HUB, vec![GatewayRecord { left: true, ..gateway_record("own", "g", 9, 4) }]);
-    assert!(merged.own && merged.news.is_empty());
+    assert!(merged.own && merged.updates.is_empty());
     assert!(!d.own().left && (d.own().incarnation, d.own().version) == (15, 1));
     assert!(!d.merge(now, HUB, vec![gateway_record("own", "g", 9, 5)]).own);
 }
@@ -190,9 +190,9 @@ fn what_a_datacenter_says_when_it_leaves_is_taken_up() {
     own.update(vec![], BTreeSet::from(["b".to_owned()]));
     own.set_round_trips(now, &BTreeMap::from([("b".to_owned(), Duration::from_millis(20))]));
     let mut other = Directory::new("b", "g", 1, vec![]);
-    assert_eq!(other.merge(now, HUB, vec![own.own().clone()]).news.len(), 1);
+    assert_eq!(other.merge(now, HUB, vec![own.own().clone()]).updates.len(), 1);
     own.leave();
-    assert_eq!(other.merge(now, HUB, vec![own.own().clone()]).news.len(), 1);
+    assert_eq!(other.merge(now, HUB, vec![own.own().clone()]).updates.len(), 1);
 }
 
 #[test]
@@ -249,7 +249,7 @@ fn a_gateway_that_restarts_with_its_clock_ahead_is_heard() {
     let at = |d: &Directory| d.dialable().map(|found| found.addresses).collect::<Vec<_>>();
     other.merge(now, from_a, vec![Directory::new("a", "g", before, vec!["h1:1".into()]).own().clone()]);
     let mut own = Directory::new("a", "g", before + 48 * hour, vec!["h2:1".into()]);
-    assert!(other.merge(now, from_a, vec![own.own().clone()]).news.is_empty());
+    assert!(other.merge(now, from_a, vec![own.own().clone()]).updates.is_empty());
     assert!(own.renumber(HUB.unix_ms) && !own.renumber(HUB.unix_ms));
     other.merge(now, from_a, vec![own.own().clone()]);
     assert_eq!(at(&other), [["h2:1".to_owned()]]);
@@ -318,12 +318,12 @@ fn records_expire() {
         HUB,
         vec![gateway_record("b", "g", 1, 1), GatewayRecord { left: true, ..gateway_record("c", "g", 1, 1) }],
     );
-    assert!(!d.expire(now + TOMBSTONE / 2, |_| false));
-    d.linked(now + TOMBSTONE, "b", "g");
-    assert!(d.expire(now + TOMBSTONE, |_| false));
+    assert!(!d.expire(now + TOMBSTONE_TTL / 2, |_| false));
+    d.linked(now + TOMBSTONE_TTL, "b", "g");
+    assert!(d.expire(now + TOMBSTONE_TTL, |_| false));
     assert_eq!((d.known("b"), d.known("c")), (NameStatus::Yes, NameStatus::No));
     assert!(!d.expire(now + UNSIGNED_RECORD_TTL, |_| false));
-    assert!(d.expire(now + UNSIGNED_RECORD_TTL + TOMBSTONE, |_| false));
+    assert!(d.expire(now + UNSIGNED_RECORD_TTL + TOMBSTONE_TTL, |_| false));
 }
 
 /// The search for paths reads all of them.
@@ -336,8 +336,8 @@ fn neighbours_that_one_datacenter_tells_of_others_have_a_limit() {
         let linked =
             |name: &String| GatewayRecord { neighbours: names.clone(), ..gateway_record(name, "g", 1, version) };
         let merged = d.merge(now, HUB, names.iter().map(linked).collect());
-        assert_eq!((merged.news.len(), merged.full), (300, 300 - MAX_HEARSAY_EDGES / 300));
-        assert_eq!(d.sites().iter().map(|s| s.neighbours.len()).sum::<usize>(), MAX_HEARSAY_EDGES);
+        assert_eq!((merged.updates.len(), merged.full), (300, 300 - MAX_HEARSAY_EDGES / 300));
+        assert_eq!(d.all_records().iter().map(|s| s.neighbours.len()).sum::<usize>(), MAX_HEARSAY_EDGES);
     }
 }
 
@@ -349,24 +349,24 @@ fn one_datacenter_has_a_part_of_the_directory() {
     let made_up =
         |by: &str| (0..MAX_RECORDS).map(|n| gateway_record(&format!("{by}-{n}"), "g", 1, 1)).collect::<Vec<_>>();
     let merged = d.merge(now, from("c"), made_up("c"));
-    assert_eq!((merged.news.len(), merged.full), (MAX_SECOND_HAND, MAX_RECORDS - MAX_SECOND_HAND));
+    assert_eq!((merged.updates.len(), merged.full), (MAX_SECOND_HAND, MAX_RECORDS - MAX_SECOND_HAND));
 
     // Another datacenter still has room, for itself and for others.
     assert_eq!(
-        d.merge(now, from("hub"), vec![gateway_record("hub", "g", 1, 1), gateway_record("b", "g", 1, 1)]).news.len(),
+        d.merge(now, from("hub"), vec![gateway_record("hub", "g", 1, 1), gateway_record("b", "g", 1, 1)]).updates.len(),
         2
     );
     for by in ["e", "f", "h"] {
         d.merge(now, from(by), made_up(by));
     }
-    assert_eq!(d.sites().len(), MAX_RECORDS + 1);
+    assert_eq!(d.all_records().len(), MAX_RECORDS + 1);
     assert_eq!(d.merge(now, from("i"), vec![gateway_record("j", "g", 1, 1)]).full, 1);
     assert_eq!(
-        d.merge(now, from("i"), vec![gateway_record("i", "g", 1, 1)]).news.len(),
+        d.merge(now, from("i"), vec![gateway_record("i", "g", 1, 1)]).updates.len(),
         1,
         "who speaks for itself is heard"
     );
-    assert_eq!(d.sites().len(), MAX_RECORDS + 1);
+    assert_eq!(d.all_records().len(), MAX_RECORDS + 1);
 
     // Of one datacenter's gateways, the latest are kept.
     for n in 0..MAX_GATEWAYS + 10 {
@@ -392,9 +392,10 @@ fn no_more_unsigned_records_are_passed_on_than_are_taken() {
     let mut reported = |hub: &Directory| {
         let reported = hub.unsigned_to_forward();
         let is_told = |record: &GatewayRecord| reported.contains(&(record.datacenter.clone(), record.gateway.clone()));
-        let merged = other.merge(now, Source { signs: true, ..HUB }, hub.sites().into_iter().filter(is_told).collect());
+        let merged =
+            other.merge(now, Source { signs: true, ..HUB }, hub.all_records().into_iter().filter(is_told).collect());
         assert_eq!(merged.full, 0);
-        assert_eq!(other.sites().len(), 1 + reported.len());
+        assert_eq!(other.all_records().len(), 1 + reported.len());
         (reported.len(), other.known("old-299"))
     };
     assert_eq!(reported(&hub), (MAX_UNSIGNED, NameStatus::No));
@@ -406,12 +407,12 @@ fn no_more_unsigned_records_are_passed_on_than_are_taken() {
     assert_eq!(reported(&hub), (MAX_UNSIGNED + 300, NameStatus::Yes));
 
     // Regardless of what a neighbour sends.
-    let merged = other.merge(now, Source { signs: true, ..HUB }, hub.sites());
+    let merged = other.merge(now, Source { signs: true, ..HUB }, hub.all_records());
     assert!(
-        merged.full > 0 && other.sites().len() == 2 + MAX_UNSIGNED + 400,
+        merged.full > 0 && other.all_records().len() == 2 + MAX_UNSIGNED + 400,
         "{} {}",
         merged.full,
-        other.sites().len()
+        other.all_records().len()
     );
 }
 

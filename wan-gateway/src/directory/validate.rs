@@ -4,7 +4,7 @@ use causeway_proto::federation::v1::GatewayRecord;
 use causeway_proto::name;
 use prost::Message;
 
-use super::names::{MAX_CLAIM, MAX_CLAIMS, MAX_CONTESTED};
+use super::names::{MAX_CLAIM_BYTES, MAX_CLAIMS, MAX_CONTESTED};
 
 /// Largest encoded record in bytes; fifty neighbours with their round trips fit.
 pub const MAX_RECORD_BYTES: usize = 4096;
@@ -44,7 +44,7 @@ pub(super) fn checked(mut record: GatewayRecord) -> Option<GatewayRecord> {
         && record.contested.len() <= MAX_CONTESTED
         && record.contested.iter().all(datacenter)
         && record.claims.len() <= MAX_CLAIMS
-        && record.claims.iter().all(|claim| claim.encoded_len() <= MAX_CLAIM);
+        && record.claims.iter().all(|claim| claim.encoded_len() <= MAX_CLAIM_BYTES);
     if !well_formed {
         return None;
     }
@@ -100,7 +100,10 @@ mod tests {
     }
 
     fn long_claim() -> NameClaim {
-        NameClaim { since: 1, proof: Some(SignedRecord { site: vec![0; MAX_CLAIM], ..SignedRecord::default() }) }
+        NameClaim {
+            since: 1,
+            proof: Some(SignedRecord { record: vec![0; MAX_CLAIM_BYTES], ..SignedRecord::default() }),
+        }
     }
 
     #[test]

@@ -237,7 +237,8 @@ impl Answers {
             return;
         }
         let changes = if now >= until + DISPUTE_TTL { 1 } else { changes.saturating_add(1) };
-        self.hold = Some((now + backoff::doubled(MIN_ANSWER_INTERVAL, MAX_ANSWER_INTERVAL, changes), changes));
+        self.hold =
+            Some((now + backoff::delay_without_jitter(MIN_ANSWER_INTERVAL, MAX_ANSWER_INTERVAL, changes), changes));
         self.current = questions;
     }
 }

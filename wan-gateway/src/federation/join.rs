@@ -23,8 +23,7 @@ pub use wire::{Kind, Refusal};
 use crate::config::Access;
 
 /// Default lifetime of a token.
-// rename-later: DEFAULT_LIFETIME
-pub const LIFETIME: Duration = Duration::from_secs(15 * 60);
+pub const DEFAULT_LIFETIME: Duration = Duration::from_secs(15 * 60);
 /// Longest lifetime of a token.
 pub const MAX_LIFETIME: Duration = Duration::from_secs(7 * 24 * 3600);
 /// Validity of the certificates, in days.
@@ -144,14 +143,13 @@ pub const SKEW_WARNING_THRESHOLD: Duration = Duration::from_secs(300);
 
 impl JoinGrant {
     /// A warning if the clocks differ by more than [`SKEW_WARNING_THRESHOLD`]; `ours`: our time in Unix milliseconds.
-    // rename-later: clock_warning
-    pub fn clocks(&self, ours: u64) -> Option<String> {
+    pub fn clock_warning(&self, ours: u64) -> Option<String> {
         let skew = self.clock_skew_ms.filter(|ms| Duration::from_millis(ms.unsigned_abs()) > SKEW_WARNING_THRESHOLD)?;
         let at = |ms: u64| {
-            causeway_certs::verify::written(rustls_pki_types::UnixTime::since_unix_epoch(Duration::from_millis(ms)))
+            causeway_certs::verify::format_time(rustls_pki_types::UnixTime::since_unix_epoch(Duration::from_millis(ms)))
         };
         let theirs = ours.saturating_add_signed(skew);
-        let tolerated_minutes = causeway_certs::verify::TOLERANCE.as_secs() / 60;
+        let tolerated_minutes = causeway_certs::verify::CLOCK_SKEW_TOLERANCE.as_secs() / 60;
         Some(format!(
             "the clocks differ by {} min: this machine's says {}, that of the gateway {}. Set them (NTP): certificates allow for {tolerated_minutes} min",
             skew.unsigned_abs() / 60_000,
@@ -178,8 +176,8 @@ mod tests {
             tokens: Vec::new(),
         };
         let now = 1_700_000_000_000;
-        assert_eq!((of(299_000).clocks(now), of(-299_000).clocks(now)), (None, None));
-        let text = of(-7_200_000).clocks(now).unwrap();
+        assert_eq!((of(299_000).clock_warning(now), of(-299_000).clock_warning(now)), (None, None));
+        let text = of(-7_200_000).clock_warning(now).unwrap();
         assert!(text.contains("22:13:20") && text.contains("20:13:20") && text.contains("120 min"), "{text}");
     }
 }

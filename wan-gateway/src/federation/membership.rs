@@ -177,8 +177,7 @@ impl Membership {
     }
 
     /// Applies a notice if it is newer and `is_verified` holds for it; returns whether it was applied.
-    // rename-later: apply_notice
-    pub fn take(&mut self, notice: &Notice, is_verified: impl FnOnce(&Notice) -> bool) -> bool {
+    pub fn apply_notice(&mut self, notice: &Notice, is_verified: impl FnOnce(&Notice) -> bool) -> bool {
         let named = causeway_proto::name::datacenter(&notice.datacenter).is_ok_and(|name| name == notice.datacenter);
         let known = (self.version(&notice.datacenter), self.bound(&notice.datacenter).issued_after);
         if !named || (notice.version, notice.issued_after) <= known {
@@ -231,24 +230,24 @@ mod tests {
         for turn in 0..notices.len() {
             let mut all = Membership::default();
             for i in 0..notices.len() {
-                all.take(&notices[(i + turn) % notices.len()], |_| true);
+                all.apply_notice(&notices[(i + turn) % notices.len()], |_| true);
             }
             assert_eq!(all.removed(), BTreeSet::from(["b".to_owned(), "c".to_owned()]), "{turn}");
-            assert!(!all.take(&notices[2], |_| panic!("not new")));
-            assert!(!all.take(&notice("b", false, 9), |_| false));
-            assert!(all.take(&notice("b", false, 9), |_| true) && !all.removed().contains("b"));
+            assert!(!all.apply_notice(&notices[2], |_| panic!("not new")));
+            assert!(!all.apply_notice(&notice("b", false, 9), |_| false));
+            assert!(all.apply_notice(&notice("b", false, 9), |_| true) && !all.removed().contains("b"));
         }
-        assert!(!Membership::default().take(&notice("A.b", true, 1), |_| true));
+        assert!(!Membership::default().apply_notice(&notice("A.b", true, 1), |_| true));
     }
 
     #[test]
     fn a_readmission_bounds_the_age_of_certificates_whoever_repeats_it() {
         let bounded = |version, issued_after| Notice { issued_after, ..notice("b", false, version) };
         let mut all = Membership::default();
-        assert!(all.take(&notice("b", true, 1), |_| true) && all.bounds().is_empty());
-        assert!(all.take(&notice("b", false, 2), |_| true), "by an older release, which drops the time");
-        assert!(all.take(&bounded(2, 100), |_| true));
-        assert!(!all.take(&notice("b", false, 2), |_| panic!("not new")), "nor does it take the time back");
+        assert!(all.apply_notice(&notice("b", true, 1), |_| true) && all.bounds().is_empty());
+        assert!(all.apply_notice(&notice("b", false, 2), |_| true), "by an older release, which drops the time");
+        assert!(all.apply_notice(&bounded(2, 100), |_| true));
+        assert!(!all.apply_notice(&notice("b", false, 2), |_| panic!("not new")), "nor does it take the time back");
         let local = |issued_after| Bound { issued_after, before: 0 };
         all.set_local_bound("b", local(70));
         all.set_local_bound("c", local(50));
@@ -280,7 +279,7 @@ mod tests {
     fn what_one_gateway_shuts_out_stays_out_until_it_says_so() {
         let mut all = Membership::default();
         assert!(all.set_local("b", true) && !all.set_local("b", true));
-        all.take(&notice("b", false, 5), |_| true);
+        all.apply_notice(&notice("b", false, 5), |_| true);
         assert!(all.removed().contains("b"));
         let all = Membership::decode(all.encode_to_vec().as_slice()).unwrap();
         let mut all = all;

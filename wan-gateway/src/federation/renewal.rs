@@ -6,7 +6,7 @@ use std::time::SystemTime;
 
 use arc_swap::ArcSwap;
 use causeway_certs::authority::CurrentAuthority;
-use causeway_certs::issue_time::not_earlier;
+use causeway_certs::issue_time::after_readmission;
 use causeway_certs::material::Material;
 use causeway_certs::succession;
 use causeway_certs::verify::{datacenters_of, peer_identities};
@@ -57,7 +57,7 @@ impl Renewal {
         }
 
         let readmitted = datacenters.iter().filter_map(|datacenter| self.material.readmitted(datacenter)).max();
-        let renewed = authority.reissue(&certificate, &request.csr, domain, not_earlier(now, readmitted));
+        let renewed = authority.reissue(&certificate, &request.csr, domain, after_readmission(now, readmitted));
         let renewed = renewed.map_err(|error| Reason::Invalid.status(error.to_string()))?;
         let names = peer_identities(std::slice::from_ref(&certificate), domain);
         let names: Vec<String> = names.iter().map(causeway_proto::peer::Identity::dns_name).collect();
@@ -106,8 +106,9 @@ mod tests {
         let certificate = CertificateDer::from_pem_slice(old.cert_pem.as_bytes()).unwrap().to_vec();
         let csr = KeyRequest::new(Some(&old.key_pem)).unwrap().csr;
         let request = RenewRequest { certificate, csr, proof: Vec::new() };
-        let reason =
-            |renewal: &Renewal, request: &RenewRequest| renewal.renew(request, now).err().map(|s| Reason::of(&s));
+        let reason = |renewal: &Renewal, request: &RenewRequest| {
+            renewal.renew(request, now).err().map(|s| Reason::from_status(&s))
+        };
 
         let keeper = of(&Some(Arc::clone(&authority)), &["dc3"]);
         assert_eq!(reason(&keeper, &request), None);
@@ -162,7 +163,7 @@ mod tests {
             ("the proof for another certificate", RenewRequest { proof: server().proof, ..server() }),
             ("a name in another datacenter", request(Kind::Server, &["server.dc1.consul"], &voucher)),
         ] {
-            let reason = renewal.renew(&refused, now).err().map(|status| Reason::of(&status));
+            let reason = renewal.renew(&refused, now).err().map(|status| Reason::from_status(&status));
             assert_eq!(reason, Some(Reason::NoPath), "{case}");
         }
     }

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use causeway_certs::signed_statement::{self, Signature, still_gateway};
+use causeway_certs::signed_statement::{self, Signature, verify_gateway};
 use causeway_proto::federation::v1::{CertificateChain, GatewayRecord, SignedRecord};
 use prost::Message;
 use rustls_pki_types::{CertificateDer, UnixTime};
@@ -117,15 +117,19 @@ impl RecordSigner {
     /// Signs a record of our own datacenter. `None`: our certificate has no suitable key.
     pub(crate) fn sign(&mut self, record: &GatewayRecord) -> Option<SignedRecord> {
         let material = self.tls.material();
-        let certificate = fingerprint(&material.shown());
+        let certificate = fingerprint(&material.certificate_der());
         if let Some((.., signed)) = self.last.iter().find(|(by, last, _)| *by == certificate && last == record) {
             return Some(signed.clone());
         }
 
         let body = record.encode_to_vec();
         let Signature { scheme, bytes } = signed_statement::sign_as_self(material, PURPOSE, &body)?;
-        let signed =
-            SignedRecord { site: body, certificate: certificate.clone(), scheme: u32::from(scheme), signature: bytes };
+        let signed = SignedRecord {
+            record: body,
+            certificate: certificate.clone(),
+            scheme: u32::from(scheme),
+            signature: bytes,
+        };
         self.last.truncate(MAX_CACHED_SIGNATURES - 1);
         self.last.push_front((certificate, record.clone(), signed.clone()));
         Some(signed)
@@ -146,7 +150,7 @@ impl RecordSigner {
             let chain: Vec<CertificateDer<'static>> =
                 chain.certificates.into_iter().map(CertificateDer::from).collect();
             match self.tls.datacenter_of(&self.tls.identities(&chain)) {
-                Some(datacenter) if still_gateway(self.tls.material(), &chain, &datacenter, now).is_ok() => {
+                Some(datacenter) if verify_gateway(self.tls.material(), &chain, &datacenter, now).is_ok() => {
                     self.make_room(&datacenter);
                     self.added += 1;
                     self.authors.insert(leaf, Author { datacenter, number: self.added, chain });
@@ -171,7 +175,7 @@ impl RecordSigner {
     /// Removes certificates that are no longer valid, and returns them.
     pub(crate) fn review(&mut self, now: UnixTime) -> BTreeSet<Fingerprint> {
         let material = self.tls.material();
-        let valid = |a: &Author| still_gateway(material, &a.chain, &a.datacenter, now).is_ok();
+        let valid = |a: &Author| verify_gateway(material, &a.chain, &a.datacenter, now).is_ok();
         let invalid: BTreeSet<Fingerprint> =
             self.authors.iter().filter(|(_, a)| !valid(a)).map(|(leaf, _)| leaf.clone()).collect();
         self.authors.retain(|leaf, _| !invalid.contains(leaf));
@@ -199,7 +203,7 @@ impl RecordSigner {
         times: &[UnixTime],
         is_needed: impl FnOnce(&GatewayRecord) -> bool,
     ) -> Result<Option<GatewayRecord>, RecordError> {
-        let record = GatewayRecord::decode(signed.site.as_slice()).map_err(|_| RecordError::Forged)?;
+        let record = GatewayRecord::decode(signed.record.as_slice()).map_err(|_| RecordError::Forged)?;
         if !is_needed(&record) {
             return Ok(None);
         }
@@ -211,7 +215,7 @@ impl RecordSigner {
 
     /// Decodes and verifies a signed record, regardless of its validity period.
     pub(crate) fn read_ignoring_time(&self, signed: &SignedRecord) -> Result<GatewayRecord, RecordError> {
-        let record = GatewayRecord::decode(signed.site.as_slice()).map_err(|_| RecordError::Forged)?;
+        let record = GatewayRecord::decode(signed.record.as_slice()).map_err(|_| RecordError::Forged)?;
         self.verify(signed, record)
     }
 
@@ -223,7 +227,7 @@ impl RecordSigner {
             && author
                 .chain
                 .first()
-                .is_some_and(|leaf| signed_statement::signed_by_certificate(leaf, PURPOSE, &signed.site, &signature));
+                .is_some_and(|leaf| signed_statement::signed_by_certificate(leaf, PURPOSE, &signed.record, &signature));
         if proven { Ok(record) } else { Err(RecordError::Forged) }
     }
 }
@@ -272,7 +276,7 @@ mod tests {
 
         // Altered, signed by another datacenter, or with a certificate of another authority.
         let altered =
-            SignedRecord { site: GatewayRecord { left: true, ..record("a") }.encode_to_vec(), ..signed.clone() };
+            SignedRecord { record: GatewayRecord { left: true, ..record("a") }.encode_to_vec(), ..signed.clone() };
         let other = all[1].sign(&record("a")).unwrap();
         let theirs = certificates(&all[1], &other);
         all[2].learn(theirs, now);

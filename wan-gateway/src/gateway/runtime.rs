@@ -19,10 +19,10 @@ use causeway_certs::authority::{Authority, CurrentAuthority};
 use causeway_certs::material::Material;
 use causeway_proto::channel::{Channel, Request};
 use causeway_proto::federation::v1::directory_server::DirectoryServer;
-use causeway_proto::federation::v1::{GatewayRecord, SiteState, SiteStatus};
+use causeway_proto::federation::v1::{GatewayRecord, GatewayState, GatewayStatus};
 use causeway_proto::member::Members;
 use causeway_proto::meta::Meta;
-use causeway_proto::method::{self, EXAMINE, Kind, RENEW, SITES};
+use causeway_proto::method::{self, EXAMINE, Kind, LIST_DATACENTERS, RENEW};
 use causeway_proto::rejection;
 use causeway_rpc::dial::Dialer;
 use causeway_util::tasks::Tasks;
@@ -41,7 +41,7 @@ use crate::calls::credentials;
 use crate::calls::routes::Routes;
 use crate::calls::siblings::client::Routed;
 use crate::calls::siblings::{self, is_from_sibling};
-use crate::calls::tunnel::connections::Flows;
+use crate::calls::tunnel::connections::Tunnel;
 use crate::calls::views::multiplexer::ViewMultiplexer;
 use crate::config::Config;
 use crate::diagnostics::doctor::Finding;
@@ -67,7 +67,7 @@ pub struct Gateway {
     routes: Arc<ArcSwap<Routes>>,
     /// Datacenters that receive ACL tokens themselves, since their release takes no derived ones.
     secrets: Arc<ArcSwap<BTreeSet<String>>>,
-    statuses: watch::Receiver<Arc<Vec<SiteStatus>>>,
+    statuses: watch::Receiver<Arc<Vec<GatewayStatus>>>,
     history: watch::Receiver<History>,
     anomalies: Arc<ArcSwap<Anomalies>>,
     endpoint: Endpoint,
@@ -83,7 +83,7 @@ pub struct Gateway {
     dialler: Dialler,
     material: Arc<Material>,
     views: ViewMultiplexer,
-    tunnel: Flows,
+    tunnel: Tunnel,
     listeners: Listeners,
 }
 
@@ -208,25 +208,24 @@ impl Gateway {
     }
 
     /// All known datacenters, our own first; updated after changes and once a second.
-    // rename-later: statuses
-    pub fn sites(&self) -> watch::Receiver<Arc<Vec<SiteStatus>>> {
+    pub fn statuses(&self) -> watch::Receiver<Arc<Vec<GatewayStatus>>> {
         self.statuses.clone()
     }
 
     /// Whether another datacenter of this name is in the federation, linked or not.
-    // rename-later: is_federated_with
-    pub fn knows(&self, datacenter: &str) -> bool {
+    pub fn is_federated_with(&self, datacenter: &str) -> bool {
         let named = |record: &GatewayRecord| record.datacenter.eq_ignore_ascii_case(datacenter);
-        let is_member = |status: &SiteStatus| !status.local && status.state() != SiteState::Left;
+        let is_member = |status: &GatewayStatus| !status.local && status.state() != GatewayState::Left;
         let statuses = self.statuses.borrow();
-        statuses.iter().any(|status| is_member(status) && status.site.as_ref().is_some_and(named))
+        statuses.iter().any(|status| is_member(status) && status.record.as_ref().is_some_and(named))
             && !self.removals.removed().load().contains(&datacenter.to_ascii_lowercase())
     }
 
     /// Whether there is or was a datacenter of this name, as far as this gateway remembers: from gossip, a redeemed token or a removal.
     pub async fn remembers(&self, datacenter: &str) -> bool {
         let datacenter = datacenter.to_ascii_lowercase();
-        let named = |status: &SiteStatus| status.site.as_ref().is_some_and(|record| record.datacenter == datacenter);
+        let named =
+            |status: &GatewayStatus| status.record.as_ref().is_some_and(|record| record.datacenter == datacenter);
         if self.statuses.borrow().iter().any(named) || self.removals.remembers(&datacenter) {
             return true;
         }
@@ -237,8 +236,7 @@ impl Gateway {
     }
 
     /// Earliest issue time of certificates that are accepted from a readmitted datacenter, in Unix seconds; `None`: no limit.
-    // rename-later: readmitted_at
-    pub fn readmitted(&self, datacenter: &str) -> Option<u64> {
+    pub fn readmitted_at(&self, datacenter: &str) -> Option<u64> {
         self.material.readmitted(&datacenter.to_ascii_lowercase())
     }
 
@@ -296,7 +294,7 @@ impl Gateway {
         }
 
         let mut known =
-            self.statuses.borrow().iter().filter_map(|s| s.site.as_ref()).any(|s| s.datacenter == datacenter);
+            self.statuses.borrow().iter().filter_map(|s| s.record.as_ref()).any(|s| s.datacenter == datacenter);
         // A datacenter that redeemed a token holds a certificate, whether or not it has linked.
         if let (false, None, Some(join)) = (known, readmission, &self.join) {
             known = join.has_certified(&datacenter).await;
@@ -403,7 +401,7 @@ impl Gateway {
 fn is_for_directory(request: &Request, own: &str) -> bool {
     match request.uri().path() {
         EXAMINE => true,
-        RENEW | SITES => Meta::read(request.headers()).datacenter.is_none_or(|datacenter| datacenter == own),
+        RENEW | LIST_DATACENTERS => Meta::read(request.headers()).datacenter.is_none_or(|datacenter| datacenter == own),
         _ => false,
     }
 }

@@ -86,7 +86,7 @@ async fn receive_frames(link: &Link, budget: &PeerBudget, events: &mpsc::Sender<
                 link.traffic.gossip.received(bytes.len());
                 let event = beside_calls(bytes.len() >= LONG_FRAME_BYTES, || parse_message(link.id, &bytes));
                 let records = match &event {
-                    Some(LinkEvent::Frame(_, frame)) => frame.sites.len() + frame.signed.len(),
+                    Some(LinkEvent::Frame(_, frame)) => frame.records.len() + frame.signed.len(),
                     _ => 0,
                 };
                 (event, cost_of_frame(bytes.len(), records))
@@ -112,7 +112,7 @@ fn parse_message(id: ConnId, bytes: &[u8]) -> Option<LinkEvent> {
         RENEW => Some(LinkEvent::Renew(id)),
         EXAMINE => Question::decode(body).ok().map(|question| LinkEvent::Examine(id, question)),
         REPORT => Report::decode(body).ok().map(|report| LinkEvent::Report(id, report)),
-        FLOWS => Some(LinkEvent::Flows(id)),
+        FLOWS => Some(LinkEvent::TunnelRequested(id)),
         _ => None,
     }
 }
@@ -195,8 +195,7 @@ pub(crate) async fn send_drain(link: Arc<Link>) {
 }
 
 /// Asks the peer, which dialled this link, to replace it.
-// rename-later: request_renewal
-pub(crate) async fn ask_renewal(link: Arc<Link>) {
+pub(crate) async fn request_renewal(link: Arc<Link>) {
     send_message(link, vec![RENEW], false).await;
 }
 

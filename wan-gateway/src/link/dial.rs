@@ -99,7 +99,7 @@ fn jitter(rng: &mut StdRng, delay: Duration) -> Duration {
 
 impl Dialing {
     pub(super) fn new(now: Instant, target: Target, answered: bool, rng: &mut StdRng) -> Self {
-        let first = if target.patient { PEER_DIALS_FIRST_DELAY } else { Duration::ZERO };
+        let first = if target.peer_dials_first { PEER_DIALS_FIRST_DELAY } else { Duration::ZERO };
         let state = DialState::Backoff(now + first + jitter(rng, Duration::from_millis(20)));
         Self {
             target,
@@ -137,7 +137,7 @@ impl Dialing {
 
     /// Datacenter of the attempt in flight, and whether the gateway ever answered; `None` without an attempt, and for configured targets.
     pub(super) fn attempt_in_flight(&self) -> Option<(&str, bool)> {
-        let (datacenter, _) = self.target.learnt.as_ref()?;
+        let (datacenter, _) = self.target.discovered.as_ref()?;
         matches!(self.state, DialState::Attempt { .. }).then_some((datacenter.as_str(), self.answered))
     }
 
@@ -166,7 +166,7 @@ impl Dialing {
 
     /// Datacenter and gateway, where known.
     pub(super) fn identity(&self) -> Option<(&str, &str)> {
-        self.target.learnt.as_ref().or(self.found.as_ref()).map(|(dc, gw)| (dc.as_str(), gw.as_str()))
+        self.target.discovered.as_ref().or(self.found.as_ref()).map(|(dc, gw)| (dc.as_str(), gw.as_str()))
     }
 
     pub(super) fn datacenter(&self) -> Option<&str> {
@@ -234,16 +234,16 @@ impl Dialing {
             key: self.target.key.clone(),
             attempt,
             addresses: self.addresses(),
-            expect: self.target.learnt.as_ref().map(|(dc, _)| dc.clone()),
-            gateway: self.target.learnt.as_ref().map(|(_, gateway)| gateway.clone()),
-            ways: self.transports(),
+            expect: self.target.discovered.as_ref().map(|(dc, _)| dc.clone()),
+            gateway: self.target.discovered.as_ref().map(|(_, gateway)| gateway.clone()),
+            transports: self.transports(),
             deadline: self.deadline,
         }
     }
 
     /// Whether the target is only known from gossip, and may be invented.
     fn is_unproven(&self) -> bool {
-        self.target.learnt.is_some() && !self.answered
+        self.target.discovered.is_some() && !self.answered
     }
 
     /// The addresses of the next attempt, or of the one in flight. Those of an unproven target take turns.
@@ -318,7 +318,7 @@ impl Dialing {
     /// Retries after a growing backoff.
     fn retry_later(&mut self, now: Instant, max: Duration, rng: &mut StdRng) {
         self.failures = self.failures.saturating_add(1);
-        self.back_off(now, backoff::doubled(MIN_BACKOFF, max, self.failures), rng);
+        self.back_off(now, backoff::delay_without_jitter(MIN_BACKOFF, max, self.failures), rng);
     }
 
     /// Notes that the handshake is done; the peer's greeting must follow.
@@ -341,7 +341,11 @@ impl Dialing {
         self.answered_by_others = self.answered_by_others.saturating_add(1);
         self.back_off(
             now,
-            backoff::doubled(MIN_SHARED_ADDRESS_BACKOFF, MAX_SHARED_ADDRESS_BACKOFF, self.answered_by_others),
+            backoff::delay_without_jitter(
+                MIN_SHARED_ADDRESS_BACKOFF,
+                MAX_SHARED_ADDRESS_BACKOFF,
+                self.answered_by_others,
+            ),
             rng,
         );
     }

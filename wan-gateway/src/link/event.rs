@@ -44,18 +44,15 @@ pub struct Target {
     /// Addresses, `host:port`, dialled in parallel.
     pub addresses: Vec<String>,
     /// Datacenter and gateway, if known from gossip.
-    // rename-later: discovered
-    pub learnt: Option<(String, String)>,
+    pub discovered: Option<(String, String)>,
     /// Whether to delay the first dial, as the other end is to dial.
-    // rename-later: peer_dials_first
-    pub patient: bool,
+    pub peer_dials_first: bool,
     /// Whether another gateway of its datacenter reports it alive.
     pub seen: bool,
 }
 
 /// [`Target::key`] of a gateway known from gossip.
-// rename-later: discovered_key
-pub fn learnt_key(datacenter: &str, gateway: &str) -> String {
+pub fn discovered_key(datacenter: &str, gateway: &str) -> String {
     format!("{datacenter}/{gateway}")
 }
 
@@ -85,15 +82,13 @@ pub enum Event {
         kind: TransportKind,
     },
     /// The peer's first gossip frame arrived.
-    // rename-later: Greeting
-    Hello {
+    Greeting {
         /// The connection.
         conn: ConnId,
         /// Node name of the peer.
         gateway: String,
         /// Incarnation of the peer; 0: unknown.
-        // rename-later: incarnation
-        life: u64,
+        incarnation: u64,
     },
     /// A call on the connection has waited for an answer longer than usual: probe it at once.
     Doubted {
@@ -101,8 +96,7 @@ pub enum Event {
         conn: ConnId,
     },
     /// The peer answered a probe.
-    // rename-later: ProbeAnswered
-    Heard {
+    ProbeAnswered {
         /// The connection.
         conn: ConnId,
         /// Smoothed round trip.
@@ -168,8 +162,7 @@ pub enum Effect {
         /// Gateway that must answer, if several share an address; `None`: any.
         gateway: Option<String>,
         /// Transports to race, each with its delay.
-        // rename-later: transports
-        ways: Vec<DelayedTransport>,
+        transports: Vec<DelayedTransport>,
         /// Timeout for the whole attempt.
         deadline: Duration,
     },
@@ -180,8 +173,7 @@ pub enum Effect {
     /// The state of a connection changed; precedes any [`Effect::Close`] that results.
     State(ConnId, State),
     /// Ask the peer for no new calls on this connection.
-    // rename-later: SendDrain
-    Farewell(ConnId),
+    SendDrain(ConnId),
     /// Close the connection.
     Close(ConnId, CloseCode),
 }

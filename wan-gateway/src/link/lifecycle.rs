@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use super::dial::Dialing;
 use super::timeouts::{PROBE_INTERVAL, SIMULTANEOUS_DIAL_WINDOW};
-use super::{Conn, ConnId, Effect, Links, State, learnt_key};
+use super::{Conn, ConnId, Effect, Links, State, discovered_key};
 use crate::transport::{CloseCode, End, TransportKind};
 
 impl Links {
@@ -46,7 +46,7 @@ impl Links {
 
         let expected = dialled.as_ref().and_then(|(key, attempt)| {
             let standby = self.standbys.iter().find(|(_, standby)| standby.is_attempt(*attempt));
-            let discovered = self.dialings.get(key).and_then(|dialing| dialing.target.learnt.as_ref());
+            let discovered = self.dialings.get(key).and_then(|dialing| dialing.target.discovered.as_ref());
             Some((*attempt, discovered.or(standby.map(|(identity, _)| identity))?.1.clone()))
         });
         let dialled = dialled.map(|(key, attempt)| {
@@ -133,7 +133,7 @@ impl Links {
             // The old connection recovered during the dial, or two targets led to one gateway: its calls in flight may finish.
             if dialled.is_some() {
                 self.set_state(now, other, State::Draining);
-                self.effects.push(Effect::Farewell(other));
+                self.effects.push(Effect::SendDrain(other));
             } else if now.saturating_duration_since(old.since) >= SIMULTANEOUS_DIAL_WINDOW {
                 self.set_state(now, other, State::Draining);
             }
@@ -163,7 +163,7 @@ impl Links {
         if linked {
             self.drop_conn(id, CloseCode::Superseded);
         } else if let Some(conn) = self.conns.get_mut(&id) {
-            conn.dialled = Some(learnt_key(&datacenter, gateway));
+            conn.dialled = Some(discovered_key(&datacenter, gateway));
         }
         !linked
     }
@@ -214,7 +214,7 @@ impl Links {
             self.conns.iter().filter(|(_, c)| up(c) && c.renew && replaced(c)).map(|(id, _)| *id).collect();
         for id in to_drain {
             self.set_state(now, id, State::Draining);
-            self.effects.push(Effect::Farewell(id));
+            self.effects.push(Effect::SendDrain(id));
         }
     }
 

@@ -11,15 +11,12 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::Status;
 
 /// Shortest interval between connectivity checks that one datacenter may request.
-// rename-later: CONNECTIVITY_CHECK_INTERVAL
-pub(crate) const EXAMINE_EVERY: Duration = Duration::from_secs(60);
+pub(crate) const CONNECTIVITY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// Addresses remembered for the gateways of one datacenter.
-// rename-later: MAX_PEER_ADDRESSES
-pub(crate) const MAX_MET: usize = 64;
+pub(crate) const MAX_PEER_ADDRESSES: usize = 64;
 
 /// Links of one datacenter to this gateway: a few for each of its gateways, and those that are being replaced.
-// rename-later: MAX_LINKS_PER_DATACENTER
-pub(crate) const LINKS_EACH: usize = 64;
+pub(crate) const MAX_LINKS_PER_DATACENTER: usize = 64;
 /// Links of one datacenter with a large flow control window: those of its first gateways. The others have the window of a single stream.
 const MAX_WIDE_LINKS: usize = 8;
 /// Bytes of gossip that one datacenter may send in a second, over all its links.
@@ -40,8 +37,7 @@ const REFUSED_CHECK_COST: usize = 16 << 10;
 /// Longest wait before the next frame, so that a datacenter that sent too much is heard again.
 const MAX_GOSSIP_DELAY: Duration = Duration::from_secs(16);
 /// Size of a greeting, which holds one record and its certificate. It is read regardless of the rate limit, since a link without one ends.
-// rename-later: MAX_GREETING_BYTES
-pub(crate) const MAX_GREETING: usize = 32 << 10;
+pub(crate) const MAX_GREETING_BYTES: usize = 32 << 10;
 
 /// View updates sent singly to one datacenter in a second, for each view that it may have: twice its heartbeats. Updates beyond that are
 /// merged.
@@ -472,7 +468,7 @@ mod tests {
         let refused = [budget.call(start, false), budget.call(start, true), budget.relay(start)];
         for (refused, name) in refused.iter().zip(["calls", "views", "relayed_links"]) {
             let status = refused.as_ref().unwrap_err();
-            assert_eq!(Reason::of(status), Reason::Overloaded);
+            assert_eq!(Reason::from_status(status), Reason::Overloaded);
             assert!(status.message().contains(&format!("dc3 has reached the limit {name:?}")), "{status}");
         }
         let subjects = [Bound::Links, Bound::Examine, Bound::Gossip].map(Bound::subject);
@@ -480,7 +476,7 @@ mod tests {
 
         drop(permits);
         assert!(budget.is_idle() && budget.call(start, false).is_ok());
-        let wide: Vec<_> = (0..LINKS_EACH).filter_map(|_| budget.wide_link()).collect();
+        let wide: Vec<_> = (0..MAX_LINKS_PER_DATACENTER).filter_map(|_| budget.wide_link()).collect();
         assert_eq!(wide.len(), MAX_WIDE_LINKS);
 
         drop(wide);

@@ -9,7 +9,7 @@ use super::{ConnId, Links, State};
 impl Links {
     /// Keys of the gateways known from gossip that were ever linked.
     pub fn answered(&self) -> Vec<String> {
-        let answered = self.dialings.values().filter(|d| d.target.learnt.is_some() && d.answered());
+        let answered = self.dialings.values().filter(|d| d.target.discovered.is_some() && d.answered());
         answered.map(|d| d.target.key.clone()).collect()
     }
 

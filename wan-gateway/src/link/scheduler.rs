@@ -94,7 +94,7 @@ impl Links {
 
         for key in ready {
             let Some(dialing) = self.dialings.get_mut(&key) else { continue };
-            if let Some((datacenter, _)) = dialing.target.learnt.clone() {
+            if let Some((datacenter, _)) = dialing.target.discovered.clone() {
                 let addresses = new_addresses.entry(datacenter.clone()).or_default();
                 let there = each.entry(datacenter).or_default();
                 let unproven_addresses = dialing.new_addresses();
@@ -143,7 +143,7 @@ impl Links {
             let link = missing.entry((dc.to_owned(), gateway.to_owned())).or_default();
             link.quic = quic;
             link.addresses.extend(dialing.target.addresses.iter().cloned());
-            link.peer_dials_first |= dialing.target.patient;
+            link.peer_dials_first |= dialing.target.peer_dials_first;
         }
 
         self.standbys.retain(|identity, standby| missing.get(identity).is_some_and(|link| link.quic == standby.quic));

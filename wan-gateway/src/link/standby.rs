@@ -92,7 +92,7 @@ impl Standby {
             addresses,
             expect: Some(datacenter.clone()),
             gateway: Some(gateway.clone()),
-            ways: transports,
+            transports,
             deadline: DIAL_TIMEOUT,
         })
     }
@@ -110,6 +110,7 @@ impl Standby {
         } else {
             MAX_OLD_OUTAGE_BACKOFF
         };
-        self.next = now + backoff::doubled(MIN_BACKOFF, longest, self.failures).mul_f64(rng.random_range(0.8..1.0));
+        self.next = now
+            + backoff::delay_without_jitter(MIN_BACKOFF, longest, self.failures).mul_f64(rng.random_range(0.8..1.0));
     }
 }

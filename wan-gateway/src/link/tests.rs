@@ -17,7 +17,7 @@ fn ms(n: u64) -> Duration {
 
 fn up(links: &mut Links, now: Instant, conn: ConnId, gateway: &str, dialled: Option<(String, u64)>) {
     links.handle(now, Event::Connected { conn, dialled, datacenter: "b".into(), kind: TransportKind::Quic });
-    links.handle(now, Event::Hello { conn, gateway: gateway.into(), life: 0 });
+    links.handle(now, Event::Greeting { conn, gateway: gateway.into(), incarnation: 0 });
 }
 
 fn target(key: &str) -> Target {
@@ -42,7 +42,7 @@ fn run(links: &mut Links, mut now: Instant, until: Instant, mut see: impl FnMut(
 fn silence_is_suspected_then_lost_and_life_brings_it_back() {
     let (mut links, t0) = start();
     up(&mut links, t0, 1, "g", None);
-    links.handle(t0, Event::Heard { conn: 1, rtt: ms(10) });
+    links.handle(t0, Event::ProbeAnswered { conn: 1, rtt: ms(10) });
     let mut changes = Vec::new();
     run(&mut links, t0, t0 + ms(5000), |_, now, effect| {
         if let Effect::State(1, state) = effect {
@@ -54,7 +54,7 @@ fn silence_is_suspected_then_lost_and_life_brings_it_back() {
     // five seconds still learns that the link is lost.
     let blackout = ms(3000) + SUSPECT_PROBE_INTERVAL + ms(300) * 2;
     assert!(blackout < changes[1].1 && changes[1].1 < ms(5000));
-    links.handle(t0 + ms(5000), Event::Heard { conn: 1, rtt: ms(10) });
+    links.handle(t0 + ms(5000), Event::ProbeAnswered { conn: 1, rtt: ms(10) });
     assert_eq!(links.state(1), State::Up);
 }
 
@@ -63,7 +63,7 @@ fn silence_is_suspected_then_lost_and_life_brings_it_back() {
 fn a_pause_of_this_process_is_no_silence_of_the_peers() {
     let (mut links, t0) = start();
     up(&mut links, t0, 1, "g", None);
-    links.handle(t0, Event::Heard { conn: 1, rtt: ms(10) });
+    links.handle(t0, Event::ProbeAnswered { conn: 1, rtt: ms(10) });
     run(&mut links, t0, t0 + ms(1500), |_, _, _| {});
     assert_eq!(links.state(1), State::Suspected);
     let greeting = Event::Connected { conn: 2, dialled: None, datacenter: "c".into(), kind: TransportKind::Quic };
@@ -79,7 +79,7 @@ fn a_pause_of_this_process_is_no_silence_of_the_peers() {
 fn a_slow_link_gets_three_round_trips() {
     let (mut links, t0) = start();
     up(&mut links, t0, 1, "g", None);
-    links.handle(t0, Event::Heard { conn: 1, rtt: ms(1000) });
+    links.handle(t0, Event::ProbeAnswered { conn: 1, rtt: ms(1000) });
     run(&mut links, t0, t0 + ms(6000), |_, _, _| {});
     assert_eq!(links.state(1), State::Up);
     run(&mut links, t0 + ms(6000), t0 + ms(6500), |_, _, _| {});
@@ -89,7 +89,7 @@ fn a_slow_link_gets_three_round_trips() {
 /// As [`up`], over TCP.
 fn tcp_up(links: &mut Links, now: Instant, conn: ConnId, gateway: &str) {
     links.handle(now, Event::Connected { conn, dialled: None, datacenter: "b".into(), kind: TransportKind::Tcp });
-    links.handle(now, Event::Hello { conn, gateway: gateway.into(), life: 0 });
+    links.handle(now, Event::Greeting { conn, gateway: gateway.into(), incarnation: 0 });
 }
 
 #[test]
@@ -102,8 +102,10 @@ fn what_stands_by_is_lost_together_with_what_it_stands_by_for() {
         let dark = t0 + ms(10_000);
         let mut lost = Vec::new();
         run(&mut links, t0, dark + ms(6000), |links, now, effect| match effect {
-            Effect::Probe(1) if now < dark => links.handle(now, Event::Heard { conn: 1, rtt: ms(10) }),
-            Effect::Probe(2) if now < dark - ms(before) => links.handle(now, Event::Heard { conn: 2, rtt: ms(10) }),
+            Effect::Probe(1) if now < dark => links.handle(now, Event::ProbeAnswered { conn: 1, rtt: ms(10) }),
+            Effect::Probe(2) if now < dark - ms(before) => {
+                links.handle(now, Event::ProbeAnswered { conn: 2, rtt: ms(10) })
+            }
             Effect::State(_, State::Lost) => lost.push(now - dark),
             _ => {}
         });
@@ -122,7 +124,7 @@ fn a_link_that_was_heard_after_the_other_fell_silent_has_its_own_timeout() {
     run(&mut links, t0, t0 + ms(10_000), |links, now, effect| match effect {
         Effect::State(1, State::Suspected) => known = Some(now),
         Effect::Probe(2) if known.is_none_or(|known| now < known + ms(2000)) => {
-            links.handle(now, Event::Heard { conn: 2, rtt: ms(10) });
+            links.handle(now, Event::ProbeAnswered { conn: 2, rtt: ms(10) });
         }
         Effect::State(2, State::Lost) => lost.push(now - known.unwrap()),
         _ => {}
@@ -139,7 +141,7 @@ fn one_missed_probe_is_nothing() {
         Effect::Probe(1) => {
             probes += 1;
             if probes % 2 == 0 {
-                links.handle(now, Event::Heard { conn: 1, rtt: ms(10) });
+                links.handle(now, Event::ProbeAnswered { conn: 1, rtt: ms(10) });
             }
         }
         Effect::State(..) => panic!("{effect:?}"),
@@ -167,7 +169,7 @@ fn a_connection_that_came_back_while_we_dialled_may_finish_its_calls() {
     for (conn, incarnation) in [(1, 7), (2, 7), (3, 8)] {
         let dialled = Some((format!("b:{conn}"), conn));
         links.handle(t0, Event::Connected { conn, dialled, datacenter: "b".into(), kind: TransportKind::Quic });
-        links.handle(t0, Event::Hello { conn, gateway: "g".into(), life: incarnation });
+        links.handle(t0, Event::Greeting { conn, gateway: "g".into(), incarnation });
     }
     assert_eq!(
         (links.state(1), links.state(2), links.state(3)),
@@ -213,12 +215,12 @@ fn of_two_connections_that_were_dialled_at_once_both_ends_keep_the_same() {
             links.handle(t0, Event::Connected { conn, dialled, datacenter, kind });
         }
         for conn in order {
-            links.handle(t0, Event::Hello { conn, gateway: "g".into(), life: 7 });
+            links.handle(t0, Event::Greeting { conn, gateway: "g".into(), incarnation: 7 });
         }
     }
 
     for effect in dialler.effects() {
-        if let Effect::Farewell(conn) = effect {
+        if let Effect::SendDrain(conn) = effect {
             other.handle(t0, Event::Drain { conn });
         }
     }
@@ -231,7 +233,7 @@ fn of_two_connections_that_were_dialled_at_once_both_ends_keep_the_same() {
     let later = t0 + SIMULTANEOUS_DIAL_WINDOW;
     let datacenter = "b".to_owned();
     other.handle(later, Event::Connected { conn: 3, dialled: None, datacenter, kind: TransportKind::Quic });
-    other.handle(later, Event::Hello { conn: 3, gateway: "g".into(), life: 7 });
+    other.handle(later, Event::Greeting { conn: 3, gateway: "g".into(), incarnation: 7 });
     assert_eq!((other.state(2), other.state(3)), (State::Draining, State::Up));
 }
 
@@ -245,13 +247,13 @@ fn a_connection_that_is_given_up_is_used_until_its_successor_is_known() {
             let kind = TransportKind::Quic;
             links.handle(t0, Event::Connected { conn, dialled: None, datacenter, kind });
             if conn == 1 {
-                links.handle(t0, Event::Hello { conn, gateway: "g".into(), life: 7 });
+                links.handle(t0, Event::Greeting { conn, gateway: "g".into(), incarnation: 7 });
             }
         }
         links.handle(t0, Event::Drain { conn: 1 });
         assert_eq!(links.state(1), State::Up);
         if is_good {
-            links.handle(t0, Event::Hello { conn: 2, gateway: "g".into(), life: 7 });
+            links.handle(t0, Event::Greeting { conn: 2, gateway: "g".into(), incarnation: 7 });
             assert_eq!(links.state(2), State::Up);
         } else {
             links.handle(t0, Event::Closed { conn: 2, end: End::Gone, reason: "lost".into() });
@@ -274,26 +276,26 @@ fn a_gateway_whose_tcp_connection_broke_is_known_dead_soon() {
     let (mut links, t0) = start();
     up(&mut links, t0, 1, "g", None);
     links.handle(t0, Event::Connected { conn: 2, dialled: None, datacenter: "b".into(), kind: TransportKind::Tcp });
-    links.handle(t0, Event::Hello { conn: 2, gateway: "g".into(), life: 0 });
+    links.handle(t0, Event::Greeting { conn: 2, gateway: "g".into(), incarnation: 0 });
     let gone = |conn| Event::Closed { conn, end: End::Gone, reason: String::new() };
     links.handle(t0 + ms(10), gone(2));
 
     // An answer sent before the break proves nothing, a later one does.
-    links.handle(t0 + ms(50), Event::Heard { conn: 1, rtt: ms(10) });
+    links.handle(t0 + ms(50), Event::ProbeAnswered { conn: 1, rtt: ms(10) });
     run(&mut links, t0 + ms(50), t0 + ms(350), |_, _, _| {});
-    links.handle(t0 + ms(350), Event::Heard { conn: 1, rtt: ms(10) });
+    links.handle(t0 + ms(350), Event::ProbeAnswered { conn: 1, rtt: ms(10) });
     run(&mut links, t0 + ms(350), t0 + ms(700), |_, _, _| {});
     assert_eq!(links.state(1), State::Up);
 
-    links.handle(t0 + ms(700), Event::Heard { conn: 1, rtt: ms(10) });
+    links.handle(t0 + ms(700), Event::ProbeAnswered { conn: 1, rtt: ms(10) });
     links.handle(
         t0 + ms(700),
         Event::Connected { conn: 3, dialled: None, datacenter: "b".into(), kind: TransportKind::Tcp },
     );
-    links.handle(t0 + ms(700), Event::Hello { conn: 3, gateway: "g".into(), life: 0 });
+    links.handle(t0 + ms(700), Event::Greeting { conn: 3, gateway: "g".into(), incarnation: 0 });
     links.handle(t0 + ms(700), gone(3));
     run(&mut links, t0 + ms(700), t0 + ms(720), |_, _, _| {});
-    links.handle(t0 + ms(720), Event::Heard { conn: 1, rtt: ms(10) });
+    links.handle(t0 + ms(720), Event::ProbeAnswered { conn: 1, rtt: ms(10) });
 
     let mut changes = Vec::new();
     run(&mut links, t0 + ms(720), t0 + ms(2000), |_, now, effect| {
@@ -346,7 +348,7 @@ fn our_own_datacenter_is_not_linked() {
 fn who_is_doubted_is_asked_at_once_and_silent_once_that_is_overdue() {
     let (mut links, t0) = start();
     up(&mut links, t0, 1, "g", None);
-    links.handle(t0, Event::Heard { conn: 1, rtt: ms(10) });
+    links.handle(t0, Event::ProbeAnswered { conn: 1, rtt: ms(10) });
     links.handle(t0, Event::Tick);
     links.effects();
     let doubted = t0 + ms(20);
@@ -364,7 +366,7 @@ fn who_is_doubted_is_asked_at_once_and_silent_once_that_is_overdue() {
     let overdue = doubted + PROBE_TIMEOUT;
     links.handle(overdue, Event::Tick);
     assert!(links.silent(1) && links.state(1) == State::Up);
-    links.handle(overdue + ms(10), Event::Heard { conn: 1, rtt: ms(10) });
+    links.handle(overdue + ms(10), Event::ProbeAnswered { conn: 1, rtt: ms(10) });
     assert!(!links.silent(1));
 }
 
@@ -373,7 +375,7 @@ fn who_is_doubted_is_asked_at_once_and_silent_once_that_is_overdue() {
 fn suspected(rtt: Duration, time: Duration, mut passes: impl FnMut(Duration) -> bool) -> u32 {
     let (mut links, t0) = start();
     up(&mut links, t0, 1, "g", None);
-    links.handle(t0, Event::Heard { conn: 1, rtt });
+    links.handle(t0, Event::ProbeAnswered { conn: 1, rtt });
     let mut answers = std::collections::VecDeque::new();
     let mut now = t0;
     let mut probes = 0;
@@ -384,7 +386,7 @@ fn suspected(rtt: Duration, time: Duration, mut passes: impl FnMut(Duration) -> 
         now = next.expect("a link is asked again and again").max(now);
         while answers.front().is_some_and(|at| *at <= now) {
             answers.pop_front();
-            links.handle(now, Event::Heard { conn: 1, rtt });
+            links.handle(now, Event::ProbeAnswered { conn: 1, rtt });
         }
         links.handle(now, Event::Tick);
 
@@ -447,7 +449,7 @@ fn a_link_that_the_kernel_gives_up_says_nothing_of_the_gateway() {
         let (mut links, t0) = start();
         up(&mut links, t0, 1, "g", None);
         tcp_up(&mut links, t0, 2, "g");
-        links.handle(t0, Event::Heard { conn: 1, rtt: ms(10) });
+        links.handle(t0, Event::ProbeAnswered { conn: 1, rtt: ms(10) });
         run(&mut links, t0, t0 + ms(1500), |_, _, _| {});
         assert_eq!(links.state(1), State::Suspected);
         links.handle(t0 + ms(1500), Event::Closed { conn: 2, end, reason: "Connection timed out".into() });
@@ -463,10 +465,10 @@ fn a_silent_link_is_asked_once_more_when_tcp_breaks() {
         let (mut links, t0) = start();
         up(&mut links, t0, 1, "g", None);
         tcp_up(&mut links, t0, 2, "g");
-        links.handle(t0, Event::Heard { conn: 1, rtt: ms(80) });
+        links.handle(t0, Event::ProbeAnswered { conn: 1, rtt: ms(80) });
         run(&mut links, t0, t0 + ms(2000), |links, now, effect| {
             if matches!(effect, Effect::Probe(2)) {
-                links.handle(now, Event::Heard { conn: 2, rtt: ms(80) });
+                links.handle(now, Event::ProbeAnswered { conn: 2, rtt: ms(80) });
             }
         });
         assert_eq!(links.state(1), State::Suspected);
@@ -477,11 +479,11 @@ fn a_silent_link_is_asked_once_more_when_tcp_breaks() {
         assert_eq!(links.state(1), State::Suspected, "no time to answer");
 
         if answers {
-            links.handle(t0 + ms(2900), Event::Heard { conn: 1, rtt: ms(80) });
+            links.handle(t0 + ms(2900), Event::ProbeAnswered { conn: 1, rtt: ms(80) });
         }
         run(&mut links, t0 + ms(2900), t0 + ms(4500), |links, now, effect| {
             if answers && matches!(effect, Effect::Probe(1)) {
-                links.handle(now, Event::Heard { conn: 1, rtt: ms(80) });
+                links.handle(now, Event::ProbeAnswered { conn: 1, rtt: ms(80) });
             }
         });
         assert_eq!(links.state(1), if answers { State::Up } else { State::Lost });
@@ -501,7 +503,7 @@ fn what_stands_by_is_found_silent_with_what_it_stands_by_for() {
             if let Effect::Probe(conn) = effect
                 && (conn == 2 || standby)
             {
-                links.handle(now, Event::Heard { conn, rtt: ms(40) });
+                links.handle(now, Event::ProbeAnswered { conn, rtt: ms(40) });
             }
         });
         assert_eq!(links.state(1) == State::Up, standby);
@@ -518,7 +520,7 @@ fn what_stands_by_is_found_silent_with_what_it_stands_by_for() {
 }
 
 fn learnt(datacenter: &str, gateway: &str) -> Target {
-    Target { learnt: Some((datacenter.into(), gateway.into())), ..target(&format!("{datacenter}/{gateway}")) }
+    Target { discovered: Some((datacenter.into(), gateway.into())), ..target(&format!("{datacenter}/{gateway}")) }
 }
 
 /// Returns the highest number of concurrent dials, in total and to one datacenter, and when each began. No gateway answers.

@@ -77,7 +77,7 @@ impl Transport {
         }
     }
 
-    /// The connection's path, as in `SiteStatus.path`.
+    /// The connection's path, as in `GatewayStatus.path`.
     pub(crate) fn path(&self) -> String {
         match self.via() {
             Some(via) => format!("relay via {via}"),

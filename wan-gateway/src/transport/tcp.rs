@@ -17,11 +17,9 @@ pub(crate) const CLOSE: u8 = 3;
 /// Length of the prefix, in bytes.
 pub(crate) const PREFIX: usize = 4;
 /// Largest payload sent, in bytes; fits into a TLS record with its prefix.
-// rename-later: MAX_CHUNK_BYTES
-pub(crate) const PIECE: usize = 16_000;
+pub(crate) const MAX_CHUNK_BYTES: usize = 16_000;
 /// Largest payload accepted, in bytes.
-// rename-later: MAX_PAYLOAD_BYTES
-pub(crate) const MAX_PAYLOAD: usize = 64 << 10;
+pub(crate) const MAX_PAYLOAD_BYTES: usize = 64 << 10;
 
 /// Encodes the prefix of a frame.
 pub(crate) fn prefix(channel: u8, length: usize) -> [u8; PREFIX] {
@@ -33,7 +31,7 @@ pub(crate) fn prefix(channel: u8, length: usize) -> [u8; PREFIX] {
 pub(crate) fn parse(prefix: [u8; PREFIX]) -> Option<(u8, usize)> {
     let [channel, a, b, c] = prefix;
     let length = usize::from(a) << 16 | usize::from(b) << 8 | usize::from(c);
-    (channel <= CLOSE && length <= MAX_PAYLOAD).then_some((channel, length))
+    (channel <= CLOSE && length <= MAX_PAYLOAD_BYTES).then_some((channel, length))
 }
 
 #[cfg(test)]
@@ -42,12 +40,13 @@ mod tests {
 
     #[test]
     fn prefixes_are_read_as_written_and_others_refused() {
-        for (channel, length) in [(DIALLER, 0), (ACCEPTOR, PIECE), (DATAGRAM, 300), (CLOSE, 4), (DIALLER, MAX_PAYLOAD)]
+        for (channel, length) in
+            [(DIALLER, 0), (ACCEPTOR, MAX_CHUNK_BYTES), (DATAGRAM, 300), (CLOSE, 4), (DIALLER, MAX_PAYLOAD_BYTES)]
         {
             assert_eq!(parse(prefix(channel, length)), Some((channel, length)));
         }
         assert_eq!(parse(prefix(4, 1)), None, "an unknown channel");
-        assert_eq!(parse(prefix(DIALLER, MAX_PAYLOAD + 1)), None, "too long");
+        assert_eq!(parse(prefix(DIALLER, MAX_PAYLOAD_BYTES + 1)), None, "too long");
         assert_eq!(parse(*b"HTTP"), None);
     }
 }

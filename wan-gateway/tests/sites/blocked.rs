@@ -4,24 +4,24 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use causeway_gateway::Proxy;
-use causeway_gateway_testkit::load::{STILL, standby, through};
+use causeway_gateway_testkit::load::{MAX_HARMLESS_STALL, standby, through};
 use causeway_gateway_testkit::support::*;
 use causeway_gateway_testkit::wan::{ConnectProxy, ProxyBehaviour, Wan};
 use http_body_util::BodyExt;
 
-async fn on(dc: &Site, datacenter: &str, expected: &str) {
+async fn on(dc: &TestDatacenter, datacenter: &str, expected: &str) {
     until(&format!("{datacenter} by {expected}"), || dc.path(datacenter) == expected).await;
 }
 
-async fn both_ways(one: &Site, two: &Site) {
+async fn both_ways(one: &TestDatacenter, two: &TestDatacenter) {
     for (from, to) in [(one, "dc2"), (two, "dc1")] {
-        let answer = ask(&from.channel(), GET, to, "x").await;
+        let answer = send_request(&from.channel(), GET, to, "x").await;
         assert!(matches!(&answer, Ok((by, _)) if by == to), "{answer:?}");
     }
 }
 
 /// Opens a flow to a datacenter, whose service sends back what it gets.
-async fn flow(from: &Site, to: &str) -> Result<(), String> {
+async fn flow(from: &TestDatacenter, to: &str) -> Result<(), String> {
     let flow = from.channel().call(request(causeway_proto::tunnel::OPEN, to, "select 1")).await.unwrap();
     let refusal = format!("{:?}", flow.headers().get("grpc-message"));
     let answer = flow.into_body().collect().await.map_err(|broken| broken.to_string())?;
@@ -35,7 +35,7 @@ async fn where_udp_is_blocked_from_the_start_tcp_carries_all() {
     let wan = Wan::to(two.addr()).await;
     wan.block_udp(true);
     wan.delay(Duration::from_millis(20), Duration::ZERO);
-    let one = federation.site("dc1").outbound_only().dials(&[wan.addr]).start().await;
+    let one = federation.datacenter("dc1").outbound_only().dials(&[wan.addr]).start().await;
     one.linked("dc2").await;
     two.linked("dc1").await;
     on(&one, "dc2", "tcp").await;
@@ -43,9 +43,9 @@ async fn where_udp_is_blocked_from_the_start_tcp_carries_all() {
     both_ways(&one, &two).await;
     // Six megabytes each way, more than the pipes and windows hold at once.
     let big = vec![7_u8; 6 << 20];
-    let (_, answer) = ask(&one.channel(), GET, "dc2", big.clone()).await.unwrap();
+    let (_, answer) = send_request(&one.channel(), GET, "dc2", big.clone()).await.unwrap();
     assert!(answer == big, "{} bytes came back", answer.len());
-    let (_, answer) = ask(&two.channel(), GET, "dc1", big.clone()).await.unwrap();
+    let (_, answer) = send_request(&two.channel(), GET, "dc1", big.clone()).await.unwrap();
     assert!(answer == big, "{} bytes came back", answer.len());
 }
 
@@ -59,7 +59,7 @@ async fn a_call_given_up_over_tcp_is_given_up_at_the_far_end_too() {
     drop(view);
     until("the view's end at the server", || two.toy.dropped.load(Ordering::SeqCst) == 1).await;
     let channel = one.channel();
-    let never = tokio::spawn(async move { ask(&channel, NEVER, "dc2", "").await.is_ok() });
+    let never = tokio::spawn(async move { send_request(&channel, NEVER, "dc2", "").await.is_ok() });
     until("the call at the server", || two.toy.begun.load(Ordering::SeqCst) == 2).await;
     never.abort();
     until("the call's end at the server", || two.toy.dropped.load(Ordering::SeqCst) == 2).await;
@@ -79,13 +79,13 @@ async fn udp_that_dies_fails_no_read_and_is_taken_up_again() {
             wan.block_udp(true);
         }
         let (channel, back) = if n % 2 == 0 { (one.channel(), "dc2") } else { (two.channel(), "dc1") };
-        match tokio::time::timeout(SOON, ask(&channel, GET, back, "x")).await {
+        match tokio::time::timeout(TEST_TIMEOUT, send_request(&channel, GET, back, "x")).await {
             Ok(Ok(_)) => {}
             other => failed.push((n, format!("{other:?}"))),
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    assert!(failed.is_empty() || longest_stall(since) > STILL, "{failed:?}");
+    assert!(failed.is_empty() || longest_stall(since) > MAX_HARMLESS_STALL, "{failed:?}");
 
     on(&one, "dc2", "tcp").await;
     // QUIC itself has given up by then, so that the gateway has to dial again.
@@ -99,7 +99,7 @@ async fn udp_that_dies_fails_no_read_and_is_taken_up_again() {
 
     // The links have theirs: the next handshake is for flows.
     let handshakes = wan.handshakes();
-    let end = Instant::now() + SOON;
+    let end = Instant::now() + TEST_TIMEOUT;
     while wan.handshakes() == handshakes {
         assert!(Instant::now() < end, "flows stay on TCP");
         flow(&one, "dc2").await.unwrap();
@@ -116,8 +116,8 @@ async fn a_flow_that_begins_as_udp_dies_is_carried_over_tcp() {
         let (datacenter, to) = if from == "dc1" { (&one, "dc2") } else { (&two, "dc1") };
         let since = Instant::now();
         wan.block_udp(true);
-        let answer = tokio::time::timeout(SOON, flow(datacenter, to)).await.expect("an answer");
-        assert!(answer.is_ok() || longest_stall(since) > STILL, "from {from}: {answer:?}");
+        let answer = tokio::time::timeout(TEST_TIMEOUT, flow(datacenter, to)).await.expect("an answer");
+        assert!(answer.is_ok() || longest_stall(since) > MAX_HARMLESS_STALL, "from {from}: {answer:?}");
     }
 }
 
@@ -142,7 +142,7 @@ async fn through_a_proxy_with_and_without_a_password() {
         let proxy = ConnectProxy::start(expected, two.addr()).await;
         let url = format!("http://{user}{}", proxy.addr);
         let one = federation
-            .site("dc1")
+            .datacenter("dc1")
             .outbound_only()
             // Nothing listens there; the proxy ignores the address.
             .with(|c| c.peers = vec!["127.0.0.1:9".into()])
@@ -168,7 +168,7 @@ async fn a_slow_proxy_and_one_that_ends_idle_tunnels() {
     let manners = ProxyBehaviour { slow: Duration::from_secs(1), idle: Some(Duration::from_secs(5)) };
     let proxy = ConnectProxy::with(None, two.addr(), manners).await;
     let one = federation
-        .site("dc1")
+        .datacenter("dc1")
         .outbound_only()
         .with(|c| c.peers = vec!["127.0.0.1:9".into()])
         .with(|c| c.proxy = Some(Proxy::parse(&format!("http://{}", proxy.addr), "").unwrap()))
@@ -190,16 +190,16 @@ async fn a_wrong_password_is_named_and_not_shown() {
     let proxy = ConnectProxy::start(Some("am9lOnNAY3JldA=="), "127.0.0.1:9".parse().unwrap()).await;
     let url = format!("http://joe:wrongone@{}", proxy.addr);
     let datacenter = federation
-        .site("dc1")
+        .datacenter("dc1")
         .outbound_only()
         // Nothing listens there.
         .with(|c| c.peers = vec!["127.0.0.1:9".into()])
         .with(|c| c.proxy = Some(Proxy::parse(&url, "").unwrap()))
         .start()
         .await;
-    let mut datacenters = datacenter.gateway().sites();
+    let mut datacenters = datacenter.gateway().statuses();
     let reported = tokio::time::timeout(
-        SOON,
+        TEST_TIMEOUT,
         datacenters.wait_for(|datacenters| {
             datacenters.iter().any(|s| s.local && s.last_error.contains("refuses the user or password"))
         }),

@@ -22,8 +22,8 @@ async fn calls_both_ways_over_one_connection() {
     let (_federation, one, two) = linked_pair().await;
     let from_one = one.channel();
     let from_two = two.channel();
-    assert_eq!(ask(&from_one, GET, "dc2", "hello").await.unwrap(), ("dc2".into(), "hello".into()));
-    assert_eq!(ask(&from_two, GET, "dc1", "back").await.unwrap(), ("dc1".into(), "back".into()));
+    assert_eq!(send_request(&from_one, GET, "dc2", "hello").await.unwrap(), ("dc2".into(), "hello".into()));
+    assert_eq!(send_request(&from_two, GET, "dc1", "back").await.unwrap(), ("dc1".into(), "back".into()));
     assert!(gateway_of(&two.toy, "dc1") && gateway_of(&one.toy, "dc2"));
     assert!(!gateway_of(&two.toy, "dc2"));
 }
@@ -39,7 +39,7 @@ async fn headers_cross_and_hops_count() {
     read(one.channel().call(call).await.unwrap()).await.unwrap();
     let headers = two.toy.last_headers.lock().unwrap().clone();
     assert_eq!(headers["traceparent"], trace);
-    assert_eq!(headers["causeway-token"], DerivedToken::new("secret", "dc2").text());
+    assert_eq!(headers["causeway-token"], DerivedToken::new("secret", "dc2").to_text());
     assert_eq!(headers["causeway-hops"], "2");
 }
 
@@ -48,10 +48,10 @@ async fn large_bodies_both_ways() {
     let (_federation, one, _two) = linked_pair().await;
     for size in [0, 1, 1 << 20, 9 << 20] {
         let body = Bytes::from((0..size).map(|i| (i % 251) as u8).collect::<Vec<_>>());
-        let (_, back) = ask(&one.channel(), GET, "dc2", body.clone()).await.unwrap();
+        let (_, back) = send_request(&one.channel(), GET, "dc2", body.clone()).await.unwrap();
         assert!(back == body, "{size} bytes came back as {}", back.len());
     }
-    let refused = ask(&one.channel(), GET, "dc2", vec![0; (16 << 20) + 1]).await;
+    let refused = send_request(&one.channel(), GET, "dc2", vec![0; (16 << 20) + 1]).await;
     assert!(refused.is_err(), "over the limit");
 }
 
@@ -81,8 +81,8 @@ fn slowly(servers: Channel, _: &str) -> Channel {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_long_response_outlives_the_replacement_of_its_link() {
     let federation = Federation::new(&["dc1", "dc2"]);
-    let two = Plan { wrap: Some(slowly), ..federation.site("dc2") }.start().await;
-    let one = federation.site("dc1").outbound_only().dials(&[two.addr()]).start().await;
+    let two = Plan { wrap: Some(slowly), ..federation.datacenter("dc2") }.start().await;
+    let one = federation.datacenter("dc1").outbound_only().dials(&[two.addr()]).start().await;
     until("a link over QUIC", || one.is_up("gw-dc2", "quic")).await;
     let response = one.channel().call(request(GET, "dc2", "")).await.unwrap();
     // Links are replaced to be traced.
@@ -97,7 +97,8 @@ async fn two_hundred_calls_at_once() {
     let mut calls = tokio::task::JoinSet::new();
     for n in 0..200_u32 {
         let (channel, dc) = if n % 2 == 0 { (one.channel(), "dc2") } else { (two.channel(), "dc1") };
-        calls.spawn(async move { (n, ask(&channel, GET, dc, Bytes::copy_from_slice(&n.to_be_bytes())).await) });
+        calls
+            .spawn(async move { (n, send_request(&channel, GET, dc, Bytes::copy_from_slice(&n.to_be_bytes())).await) });
     }
     while let Some(done) = calls.join_next().await {
         let (n, answer) = done.unwrap();
@@ -136,7 +137,7 @@ async fn a_deadline_ends_a_call_at_both_ends() {
     let started = || two.toy.begun.load(Ordering::SeqCst);
     let dropped = || two.toy.dropped.load(Ordering::SeqCst);
     // A call may time out before it arrives.
-    let end = Instant::now() + SOON;
+    let end = Instant::now() + TEST_TIMEOUT;
     while started() == 0 {
         assert!(Instant::now() < end, "no call gets there");
         let mut call = request(NEVER, "dc2", "");
@@ -153,7 +154,7 @@ async fn what_does_not_cross_and_where_there_is_no_path() {
     let channel = one.channel();
     let refusal = |path: &'static str, dc: &'static str| {
         let channel = channel.clone();
-        async move { ask(&channel, path, dc, "").await.unwrap_err() }
+        async move { send_request(&channel, path, dc, "").await.unwrap_err() }
     };
     assert_eq!(refusal(GET, "dc9").await, (Reason::NoPath, "No path to datacenter".into()));
     assert_eq!(refusal("/causeway.raft.v1.Raft/Vote", "dc2").await.0, Reason::Refused);
@@ -167,12 +168,12 @@ async fn what_does_not_cross_and_where_there_is_no_path() {
 async fn too_many_calls_to_one_datacenter_are_refused_and_others_are_not_harmed() {
     let federation = Federation::new(&["dc1", "dc2", "dc3"]);
     let two = federation.hub().await;
-    let three = federation.site("dc3").start().await;
+    let three = federation.datacenter("dc3").start().await;
 
     // A single link.
     let wan = Wan::to(two.addr()).await;
     wan.block_tcp(true);
-    let one = federation.site("dc1").outbound_only().dials(&[wan.addr, three.addr()]);
+    let one = federation.datacenter("dc1").outbound_only().dials(&[wan.addr, three.addr()]);
     let one = one.with(|c| c.limits.calls_out = 8).start().await;
     one.linked("dc2").await;
     one.linked("dc3").await;
@@ -183,12 +184,12 @@ async fn too_many_calls_to_one_datacenter_are_refused_and_others_are_not_harmed(
         open.spawn(async move { channel.call(request(NEVER, "dc2", "")).await });
     }
     until("eight calls wait", || two.toy.begun.load(Ordering::SeqCst) == 8).await;
-    assert_eq!(ask(&one.channel(), GET, "dc2", "").await.unwrap_err().0, Reason::Overloaded);
-    assert!(ask(&one.channel(), GET, "dc3", "").await.is_ok());
+    assert_eq!(send_request(&one.channel(), GET, "dc2", "").await.unwrap_err().0, Reason::Overloaded);
+    assert!(send_request(&one.channel(), GET, "dc3", "").await.is_ok());
 
     open.abort_all();
     until("their end is seen", || two.toy.dropped.load(Ordering::SeqCst) == 8).await;
-    assert!(ask(&one.channel(), GET, "dc2", "").await.is_ok());
+    assert!(send_request(&one.channel(), GET, "dc2", "").await.is_ok());
 }
 
 /// A call without an early answer is hedged over the standby link. A refusal of the second attempt for lack of capacity does not end the
@@ -196,23 +197,23 @@ async fn too_many_calls_to_one_datacenter_are_refused_and_others_are_not_harmed(
 #[tokio::test(flavor = "multi_thread")]
 async fn a_second_try_that_is_turned_away_does_not_end_the_first() {
     let federation = Federation::new(&["dc1", "dc2"]);
-    let two = federation.site("dc2").with(|c| c.limits.calls_in = 1).start().await;
-    let one = federation.site("dc1").outbound_only().dials(&[two.addr()]).start().await;
+    let two = federation.datacenter("dc2").with(|c| c.limits.calls_in = 1).start().await;
+    let one = federation.datacenter("dc1").outbound_only().dials(&[two.addr()]).start().await;
     standby(&one, &two).await;
     two.toy.slow_ms.store(1000, Ordering::SeqCst);
-    let answer = ask(&one.channel(), APPLY, "dc2", "x").await;
+    let answer = send_request(&one.channel(), APPLY, "dc2", "x").await;
     assert_eq!(answer, Ok(("dc2".into(), "x".into())));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_other_end_bounds_calls_too() {
     let federation = Federation::new(&["dc1", "dc2"]);
-    let two = federation.site("dc2").with(|c| c.advertise = vec!["127.0.0.1:1".into()]);
+    let two = federation.datacenter("dc2").with(|c| c.advertise = vec!["127.0.0.1:1".into()]);
     let two = two.with(|c| c.limits.calls_in = 4).start().await;
     // A single link.
     let wan = Wan::to(two.addr()).await;
     wan.block_tcp(true);
-    let one = federation.site("dc1").outbound_only().dials(&[wan.addr]).start().await;
+    let one = federation.datacenter("dc1").outbound_only().dials(&[wan.addr]).start().await;
     one.linked("dc2").await;
     let mut open = tokio::task::JoinSet::new();
     for _ in 0..4 {
@@ -220,5 +221,5 @@ async fn the_other_end_bounds_calls_too() {
         open.spawn(async move { channel.call(request(NEVER, "dc2", "")).await });
     }
     until("four calls wait", || two.toy.begun.load(Ordering::SeqCst) == 4).await;
-    assert_eq!(ask(&one.channel(), GET, "dc2", "").await.unwrap_err().0, Reason::Overloaded);
+    assert_eq!(send_request(&one.channel(), GET, "dc2", "").await.unwrap_err().0, Reason::Overloaded);
 }

@@ -23,12 +23,12 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
 const HOUR: Duration = Duration::from_secs(3600);
 
 /// Advice of the doctor of one datacenter about another.
-async fn advice(datacenter: &Site, about: &str) -> Vec<String> {
+async fn advice(datacenter: &TestDatacenter, about: &str) -> Vec<String> {
     advised(datacenter, Some(about)).await
 }
 
 /// Advice about one datacenter or about all.
-async fn advised(datacenter: &Site, about: Option<&str>) -> Vec<String> {
+async fn advised(datacenter: &TestDatacenter, about: Option<&str>) -> Vec<String> {
     let found = datacenter.gateway().doctor(about.map(str::to_owned)).await.unwrap();
     let failed = found.into_iter().filter(|f| f.verdict == CheckResult::Fail);
     failed.map(|f| format!("{} {}: {} -> {}", f.check, f.subject, f.found, f.advice)).collect()
@@ -57,13 +57,13 @@ async fn nowhere() -> (SocketAddr, impl Sized) {
 }
 
 /// Runs the doctor until its advice contains these words, and returns all of it. A link counts as up until it has been silent for a moment.
-async fn advised_of(datacenter: &Site, about: &str, check: &str, words: &str) -> Vec<String> {
+async fn advised_of(datacenter: &TestDatacenter, about: &str, check: &str, words: &str) -> Vec<String> {
     advised_until(datacenter, Some(about), check, words).await
 }
 
 /// The same for one datacenter or for all.
-async fn advised_until(datacenter: &Site, about: Option<&str>, check: &str, words: &str) -> Vec<String> {
-    let end = Instant::now() + SOON;
+async fn advised_until(datacenter: &TestDatacenter, about: Option<&str>, check: &str, words: &str) -> Vec<String> {
+    let end = Instant::now() + TEST_TIMEOUT;
     loop {
         let advice = advised(datacenter, about).await;
         if advice.iter().any(|text| text.starts_with(check) && text.contains(words)) {
@@ -76,10 +76,10 @@ async fn advised_until(datacenter: &Site, about: Option<&str>, check: &str, word
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_pulled_cable_and_a_retired_gateway_are_no_firewall() {
     let federation = Federation::new(&["a", "b"]);
-    let first = federation.site("a").with(|c| c.node_name = "g1".into()).start().await;
+    let first = federation.datacenter("a").with(|c| c.node_name = "g1".into()).start().await;
     let wan = Wan::to(first.addr()).await;
     first.gateway().move_to(vec![wan.addr.to_string()]).await;
-    let b = federation.site("b").outbound_only().dials(&[wan.addr]).start().await;
+    let b = federation.datacenter("b").outbound_only().dials(&[wan.addr]).start().await;
     b.linked("a").await;
     wan.block_udp(true);
     says(&advice(&b, "a").await, "udp", "ask those who run the firewall: let UDP out");
@@ -87,11 +87,11 @@ async fn a_pulled_cable_and_a_retired_gateway_are_no_firewall() {
     let (nowhere, _full) = nowhere().await;
     first.gateway().move_to(vec![nowhere.to_string()]).await;
     until("b to know where a says it is", || {
-        let datacenters = b.gateway().sites();
+        let datacenters = b.gateway().statuses();
         let datacenters = datacenters.borrow();
         let mut reported = datacenters
             .iter()
-            .filter_map(|datacenter| datacenter.site.as_ref())
+            .filter_map(|datacenter| datacenter.record.as_ref())
             .flat_map(|datacenter| &datacenter.gateways);
         reported.any(|gateway| gateway.addresses == [nowhere.to_string()])
     })
@@ -101,11 +101,11 @@ async fn a_pulled_cable_and_a_retired_gateway_are_no_firewall() {
     wan.blackout(false);
 
     // Its colleague no longer knows it.
-    let second = federation.site("a").with(|c| c.node_name = "g2".into()).start().await;
+    let second = federation.datacenter("a").with(|c| c.node_name = "g2".into()).start().await;
     let at = second.addr();
     let b = b.stop().await.dials(&[wan.addr, at]).start().await;
     until("links to both", || {
-        let datacenters = b.gateway().sites();
+        let datacenters = b.gateway().statuses();
         let datacenters = datacenters.borrow();
         let up = |name: &str| {
             datacenters.iter().flat_map(|datacenter| &datacenter.links).any(|l| l.gateway == name && l.state == "up")
@@ -121,9 +121,9 @@ async fn a_pulled_cable_and_a_retired_gateway_are_no_firewall() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_gateway_that_hangs_is_named() {
     let federation = Federation::new(&["a", "b", "c"]);
-    let a = federation.site("a").start().await;
-    let c = federation.site("c").start().await;
-    let b = federation.site("b").outbound_only().dials(&[a.addr(), c.addr()]).start().await;
+    let a = federation.datacenter("a").start().await;
+    let c = federation.datacenter("c").start().await;
+    let b = federation.datacenter("b").outbound_only().dials(&[a.addr(), c.addr()]).start().await;
     b.linked("a").await;
     b.linked("c").await;
     let at = a.addr();
@@ -139,8 +139,8 @@ async fn a_gateway_that_hangs_is_named() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_gateway_that_was_stopped_is_to_be_started() {
     let federation = Federation::new(&["a", "b"]);
-    let a = federation.site("a").start().await;
-    let b = federation.site("b").outbound_only().dials(&[a.addr()]).start().await;
+    let a = federation.datacenter("a").start().await;
+    let b = federation.datacenter("b").outbound_only().dials(&[a.addr()]).start().await;
     b.linked("a").await;
     a.kill().await;
     let cure = "-> the host answers, and no gateway listens there: start it in a";
@@ -152,7 +152,7 @@ async fn a_gateway_that_was_stopped_is_to_be_started() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_proxy_that_wants_ntlm_is_named() {
     let federation = Federation::new(&["a", "b"]);
-    let a = federation.site("a").start().await;
+    let a = federation.datacenter("a").start().await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let proxy = Proxy::parse(&format!("http://{}", listener.local_addr().unwrap()), "").unwrap();
     let serve = tokio::spawn(async move {
@@ -164,7 +164,7 @@ async fn a_proxy_that_wants_ntlm_is_named() {
     let wan = Wan::to(a.addr()).await;
     wan.blackout(true);
     a.gateway().move_to(vec![wan.addr.to_string()]).await;
-    let b = federation.site("b").outbound_only().dials(&[wan.addr]).with(|c| c.proxy = Some(proxy)).start().await;
+    let b = federation.datacenter("b").outbound_only().dials(&[wan.addr]).with(|c| c.proxy = Some(proxy)).start().await;
     let found = b.gateway().doctor(None).await.unwrap();
     let mut named = found.iter().filter(|f| f.check == "proxy" && f.verdict == CheckResult::Fail);
     assert!(named.any(|f| f.advice.contains("speaks NTLM")), "{found:#?}");
@@ -175,8 +175,8 @@ async fn a_proxy_that_wants_ntlm_is_named() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_gateway_of_our_own_datacenter_among_the_peers_is_no_fault() {
     let federation = Federation::new(&["a"]);
-    let first = federation.site("a").with(|c| c.node_name = "g1".into()).start().await;
-    let second = federation.site("a").with(|c| c.node_name = "g2".into()).dials(&[first.addr()]).start().await;
+    let first = federation.datacenter("a").with(|c| c.node_name = "g1".into()).start().await;
+    let second = federation.datacenter("a").with(|c| c.node_name = "g2".into()).dials(&[first.addr()]).start().await;
     let at = first.addr().to_string();
     let found = second.gateway().doctor(None).await.unwrap();
     let about = |check: &str| found.iter().find(|f| f.subject == at && f.check == check).map(|f| f.verdict);
@@ -246,7 +246,7 @@ async fn an_expired_certificate_is_named_at_both_ends() {
             let _ = tokio_rustls::TlsAcceptor::from(Arc::clone(&tls)).accept(stream).await;
         }
     });
-    let b = federation.site("b").outbound_only().dials(&[at]).start().await;
+    let b = federation.datacenter("b").outbound_only().dials(&[at]).start().await;
     let words = "a certificate has expired, or a clock is wrong";
     let found = advised_until(&b, None, &format!("certificate {at}"), words).await;
     let reasons = found.iter().filter(|text| text.contains("no longer valid")).count();
@@ -270,7 +270,7 @@ async fn a_rotated_authority_is_not_taken_for_inspection() {
     let key = write("new-key.pem", &own.key_pem);
     let files = Files { ca: vec![write("new-ca.pem", new.cert_pem())], cert: Some(cert), key: Some(key) };
     let a = Plan::new("a", Material::load(files, "consul").unwrap()).start().await;
-    let b = federation.site("b").outbound_only().dials(&[a.addr()]).start().await;
+    let b = federation.datacenter("b").outbound_only().dials(&[a.addr()]).start().await;
     let found = advised_until(&b, None, "certificate", "have different authorities").await;
     assert!(!found.iter().any(|text| text.contains("inspection")), "{found:#?}");
 }
@@ -278,12 +278,12 @@ async fn a_rotated_authority_is_not_taken_for_inspection() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_wrong_clock_is_named() {
     let federation = Federation::new(&["a", "b"]);
-    let a = federation.site("a").start().await;
+    let a = federation.datacenter("a").start().await;
     let b = Rogue::link(&federation, "b", &a).await;
     let probe = Probe { reply: false, digest: 0, unix_ms: unix_ms(SystemTime::now()) + 20 * 60_000 };
     until("the difference of the clocks", || {
         b.conn().send_datagram(probe.encode_to_vec().into()).unwrap();
-        let datacenters = a.gateway().sites();
+        let datacenters = a.gateway().statuses();
         let datacenters = datacenters.borrow();
         datacenters
             .iter()

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use causeway_gateway_testkit::load::one_link;
 use causeway_gateway_testkit::support::*;
-use causeway_proto::federation::v1::SiteState;
+use causeway_proto::federation::v1::GatewayState;
 use causeway_proto::rejection::Reason;
 use quinn::crypto::rustls::QuicClientConfig;
 use tokio::io::AsyncReadExt;
@@ -15,21 +15,21 @@ use tokio::io::AsyncReadExt;
 const UNREACHABLE: &str = "Remote DC has no server currently reachable: no link to dc2 for ";
 
 /// Waits until a gateway shows why it has no link.
-async fn is_refused(datacenter: &Site) {
-    until("a refusal", || datacenter.gateway().sites().borrow().iter().any(|s| !s.last_error.is_empty())).await;
+async fn is_refused(datacenter: &TestDatacenter) {
+    until("a refusal", || datacenter.gateway().statuses().borrow().iter().any(|s| !s.last_error.is_empty())).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_killed_gateway_is_unreachable_and_calls_in_flight_end() {
     let (_federation, one, two) = linked_pair().await;
     let channel = one.channel();
-    let under_way = tokio::spawn(async move { ask(&channel, NEVER, "dc2", "").await });
+    let under_way = tokio::spawn(async move { send_request(&channel, NEVER, "dc2", "").await });
     until("the call arrives", || two.toy.begun.load(Ordering::SeqCst) > 0).await;
     two.kill().await;
-    one.state("dc2", Some(SiteState::Unreachable), SOON).await;
+    one.state("dc2", Some(GatewayState::Unreachable), TEST_TIMEOUT).await;
     // Calls wait while the link is only suspect. They are refused as soon as the host rejects connections.
-    assert_eq!(ask(&one.channel(), GET, "dc2", "").await.unwrap_err().0, Reason::Unreachable);
-    let refusal = ask(&one.channel(), GET, "dc2", "").await.unwrap_err();
+    assert_eq!(send_request(&one.channel(), GET, "dc2", "").await.unwrap_err().0, Reason::Unreachable);
+    let refusal = send_request(&one.channel(), GET, "dc2", "").await.unwrap_err();
     assert!(refusal.0 == Reason::Unreachable && refusal.1.starts_with(UNREACHABLE), "{refusal:?}");
     let refusal = under_way.await.unwrap().unwrap_err();
     assert_eq!(refusal.0, Reason::Unreachable);
@@ -40,11 +40,16 @@ async fn a_killed_gateway_is_unreachable_and_calls_in_flight_end() {
 async fn a_call_outlasts_many_broken_links() {
     const LAST: usize = 5;
     let federation = Federation::new(&["dc1", "dc2"]);
-    let hub = federation.site("dc1").start().await;
+    let hub = federation.datacenter("dc1").start().await;
     let start_gateway = async |number: usize| {
         let name = format!("gateway-{number}");
-        let mut plan = federation.site("dc2").outbound_only().dials(&[hub.addr()]).with(|c| c.node_name = name.clone());
-        plan.toy = Some(Arc::new(StubServer { datacenter: "dc2".into(), mute: (number < LAST).into(), ..StubServer::default() }));
+        let mut plan =
+            federation.datacenter("dc2").outbound_only().dials(&[hub.addr()]).with(|c| c.node_name = name.clone());
+        plan.toy = Some(Arc::new(StubServer {
+            datacenter: "dc2".into(),
+            mute: (number < LAST).into(),
+            ..StubServer::default()
+        }));
         let gateway = plan.start().await;
         until("a link", || hub.is_up(&name, "quic")).await;
         gateway
@@ -67,12 +72,12 @@ async fn a_call_outlasts_many_broken_links() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_gateway_without_room_for_another_link_says_so() {
     let federation = Federation::new(&["dc1", "dc2", "dc3"]);
-    let two = federation.site("dc2").start().await;
-    let three = federation.site("dc3").start().await;
-    let one = federation.site("dc1").dials(&[two.addr(), three.addr()]).with(|c| c.limits.connections = 1);
+    let two = federation.datacenter("dc2").start().await;
+    let three = federation.datacenter("dc3").start().await;
+    let one = federation.datacenter("dc1").dials(&[two.addr(), three.addr()]).with(|c| c.limits.connections = 1);
     let one = one.start().await;
     until("the limit as the reason", || {
-        let datacenters = one.gateway().sites();
+        let datacenters = one.gateway().statuses();
         let datacenters = datacenters.borrow();
         datacenters.iter().any(|s| s.last_error.contains("as many links as it may have"))
     })
@@ -83,7 +88,7 @@ async fn a_gateway_without_room_for_another_link_says_so() {
 async fn an_acceptor_that_restarts_is_dialled_again() {
     let (_federation, one, two) = linked_pair().await;
     let plan = two.kill().await;
-    one.state("dc2", Some(SiteState::Unreachable), SOON).await;
+    one.state("dc2", Some(GatewayState::Unreachable), TEST_TIMEOUT).await;
     // Enough time for some failed dials, so that the backoff is at its maximum.
     tokio::time::sleep(Duration::from_secs(2)).await;
     let two = plan.start().await;
@@ -101,8 +106,8 @@ async fn a_quick_restart_of_the_acceptor_is_noticed_too() {
 async fn a_quick_restart_with_a_data_directory_is_noticed() {
     let federation = Federation::new(&["dc1", "dc2"]);
     let dir = Dir::new();
-    let two = federation.site("dc2").with(|c| c.data_dir = Some(dir.0.clone())).start().await;
-    let one = federation.site("dc1").outbound_only().dials(&[two.addr()]).start().await;
+    let two = federation.datacenter("dc2").with(|c| c.data_dir = Some(dir.0.clone())).start().await;
+    let one = federation.datacenter("dc1").outbound_only().dials(&[two.addr()]).start().await;
     one.linked("dc2").await;
     two.linked("dc1").await;
     let two = two.kill().await.start().await;
@@ -120,35 +125,35 @@ async fn a_dialler_that_restarts_is_linked_again() {
 async fn a_polite_stop_is_seen() {
     let (_federation, one, two) = linked_pair().await;
     two.stop().await;
-    one.state("dc2", Some(SiteState::Unreachable), SOON).await;
+    one.state("dc2", Some(GatewayState::Unreachable), TEST_TIMEOUT).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_datacenter_that_leaves_is_no_path() {
     let (_federation, one, mut two) = linked_pair().await;
     two.gateway.take().unwrap().leave().await;
-    one.state("dc2", Some(SiteState::Left), SOON).await;
-    assert_eq!(ask(&one.channel(), GET, "dc2", "").await.unwrap_err().0, Reason::NoPath);
+    one.state("dc2", Some(GatewayState::Left), TEST_TIMEOUT).await;
+    assert_eq!(send_request(&one.channel(), GET, "dc2", "").await.unwrap_err().0, Reason::NoPath);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn who_does_not_belong_is_refused() {
     let federation = Federation::new(&["dc1", "dc2"]);
     let stranger = Federation::new(&["dc3"]);
-    let two = federation.site("dc2").start().await;
+    let two = federation.datacenter("dc2").start().await;
     let wrong_role = Plan::new("dc1", federation.server_material("dc1")).dials(&[two.addr()]).start().await;
-    let other_authority = stranger.site("dc3").dials(&[two.addr()]).start().await;
-    let one = federation.site("dc1").dials(&[two.addr()]).with(|c| c.node_name = "good".into()).start().await;
+    let other_authority = stranger.datacenter("dc3").dials(&[two.addr()]).start().await;
+    let one = federation.datacenter("dc1").dials(&[two.addr()]).with(|c| c.node_name = "good".into()).start().await;
     one.linked("dc2").await;
     two.linked("dc1").await;
     for bad in [&wrong_role, &other_authority] {
         is_refused(bad).await;
-        assert_eq!(ask(&bad.channel(), GET, "dc2", "").await.unwrap_err().0, Reason::NoPath);
+        assert_eq!(send_request(&bad.channel(), GET, "dc2", "").await.unwrap_err().0, Reason::NoPath);
     }
-    let datacenters = two.gateway().sites().borrow().clone();
-    let known: Vec<_> = datacenters.iter().filter_map(|s| s.site.as_ref().map(|s| s.datacenter.as_str())).collect();
+    let datacenters = two.gateway().statuses().borrow().clone();
+    let known: Vec<_> = datacenters.iter().filter_map(|s| s.record.as_ref().map(|s| s.datacenter.as_str())).collect();
     assert_eq!(known, ["dc2", "dc1"]);
-    let gateways = &datacenters[1].site.as_ref().unwrap().gateways;
+    let gateways = &datacenters[1].record.as_ref().unwrap().gateways;
     assert_eq!(gateways.len(), 1, "{gateways:?}");
 }
 
@@ -176,8 +181,8 @@ async fn nonsense_on_streams_does_no_harm() {
         let _ = uni.finish();
         let _ = conn.send_datagram(nonsense[..usize::from(n)].to_vec().into());
     }
-    assert!(ask(&one.channel(), GET, "dc2", "x").await.is_ok());
-    assert!(ask(&two.channel(), GET, "dc1", "x").await.is_ok());
+    assert!(send_request(&one.channel(), GET, "dc2", "x").await.is_ok());
+    assert!(send_request(&two.channel(), GET, "dc1", "x").await.is_ok());
     assert_eq!(two.toy.begun.load(Ordering::SeqCst), 1, "nonsense reached the server");
 }
 
@@ -220,25 +225,25 @@ async fn a_flood_of_streams_and_handshakes_keeps_nobody() {
             let endpoint = quinn::Endpoint::client("127.0.0.1:0".parse().unwrap()).unwrap();
             let attempts = (0..200).map(|_| endpoint.connect_with(bad.clone(), to, "gateway.dc2.consul").unwrap());
             // With TLS 1.3 a client may briefly consider itself connected.
-            tokio::time::timeout(SOON, futures::future::join_all(attempts)).await.is_ok()
+            tokio::time::timeout(TEST_TIMEOUT, futures::future::join_all(attempts)).await.is_ok()
         })
     });
     while !storm.is_finished() {
         for (channel, to) in [(one.channel(), "dc2"), (two.channel(), "dc1")] {
-            let asked = tokio::time::timeout(SOON, ask(&channel, GET, to, "x")).await;
+            let asked = tokio::time::timeout(TEST_TIMEOUT, send_request(&channel, GET, to, "x")).await;
             assert!(asked.expect("an answer in time").is_ok());
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     assert!(storm.join().unwrap(), "handshakes without end");
-    assert!(ask(&one.channel(), GET, "dc2", "x").await.is_ok());
+    assert!(send_request(&one.channel(), GET, "dc2", "x").await.is_ok());
 }
 
 /// Two addresses occupy all slots for TCP handshakes, and reoccupy each one that they lose.
 #[tokio::test(flavor = "multi_thread")]
 async fn handshakes_that_never_end_keep_no_other_address_out() {
     let federation = Federation::new(&["dc1", "dc2"]);
-    let two = federation.site("dc2").with(|config| config.limits.handshakes = 4).start().await;
+    let two = federation.datacenter("dc2").with(|config| config.limits.handshakes = 4).start().await;
     let to = two.addr();
     let opened = Arc::<AtomicUsize>::default();
     let mut greedy = tokio::task::JoinSet::new();
@@ -284,11 +289,11 @@ async fn handshakes_that_never_end_keep_no_other_address_out() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_gateway_that_lies_about_its_datacenter_is_cut() {
     let federation = Federation::new(&["dc1", "dc2"]);
-    let two = federation.site("dc2").start().await;
+    let two = federation.datacenter("dc2").start().await;
     // The certificate is for dc1, the record names dc7.
     let liar = Plan::new("dc7", federation.material("dc1")).dials(&[two.addr()]).start().await;
-    let one = federation.site("dc1").dials(&[two.addr()]).start().await;
+    let one = federation.datacenter("dc1").dials(&[two.addr()]).start().await;
     one.linked("dc2").await;
     is_refused(&liar).await;
-    assert_eq!(ask(&two.channel(), GET, "dc7", "").await.unwrap_err().0, Reason::NoPath);
+    assert_eq!(send_request(&two.channel(), GET, "dc7", "").await.unwrap_err().0, Reason::NoPath);
 }

@@ -8,15 +8,15 @@ use causeway_gateway_testkit::support::*;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_gateway_that_is_gone_is_forgotten_everywhere() {
     let federation = Federation::new(&["dc1", "dc2", "dc3"]);
-    let gateway = |name: &str| federation.site("dc2").with(|c| c.node_name = name.to_owned());
+    let gateway = |name: &str| federation.datacenter("dc2").with(|c| c.node_name = name.to_owned());
     let a = gateway("a").start().await;
     let b = gateway("b").start().await;
-    let one = federation.site("dc1").dials(&[a.addr(), b.addr()]).start().await;
+    let one = federation.datacenter("dc1").dials(&[a.addr(), b.addr()]).start().await;
     // dc3 knows both from dc1 only.
-    let three = federation.site("dc3").outbound_only().dials(&[one.addr()]).start().await;
-    let known = |datacenter: &Site| -> Vec<String> {
-        let datacenters = datacenter.gateway().sites().borrow().clone();
-        let two = datacenters.iter().filter_map(|s| s.site.as_ref()).find(|s| s.datacenter == "dc2");
+    let three = federation.datacenter("dc3").outbound_only().dials(&[one.addr()]).start().await;
+    let known = |datacenter: &TestDatacenter| -> Vec<String> {
+        let datacenters = datacenter.gateway().statuses().borrow().clone();
+        let two = datacenters.iter().filter_map(|s| s.record.as_ref()).find(|s| s.datacenter == "dc2");
         two.map_or_else(Vec::new, |s| s.gateways.iter().map(|g| g.name.clone()).collect())
     };
     eventually("both are known", || [&a, &one, &three].iter().all(|datacenter| known(datacenter) == ["a", "b"])).await;

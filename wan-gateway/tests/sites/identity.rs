@@ -8,33 +8,34 @@ use causeway_gateway::SharedState;
 use causeway_gateway_testkit::rogue::{FRAME, Rogue, Silent, eventually, record};
 use causeway_gateway_testkit::support::*;
 use causeway_proto::federation::v1::{
-    CertificateChain, GatewayRecord, GossipFrame, NameClaim, Server, SignedRecord, SiteStatus,
+    CertificateChain, GatewayRecord, GatewayStatus, GossipFrame, NameClaim, Server, SignedRecord,
 };
 use causeway_proto::member::{Member, MemberStatus, tag};
 use prost::Message;
 
 /// A separate cluster that is called dc2, too, and dials one gateway.
-async fn cluster(federation: &Federation, name: &str, dials: &Site) -> Site {
-    let plan = federation.site("dc2").outbound_only().dials(&[dials.addr()]).with(|c| c.node_name = name.to_owned());
+async fn cluster(federation: &Federation, name: &str, dials: &TestDatacenter) -> TestDatacenter {
+    let plan =
+        federation.datacenter("dc2").outbound_only().dials(&[dials.addr()]).with(|c| c.node_name = name.to_owned());
     Plan { shared_state: Some(SharedState::memory()), ..plan }.start().await
 }
 
-fn status(dc: &Site, datacenter: &str) -> SiteStatus {
-    let datacenters = dc.gateway().sites().borrow().clone();
+fn status(dc: &TestDatacenter, datacenter: &str) -> GatewayStatus {
+    let datacenters = dc.gateway().statuses().borrow().clone();
     datacenters
         .iter()
-        .find(|s| s.site.as_ref().is_some_and(|s| s.datacenter == datacenter))
+        .find(|s| s.record.as_ref().is_some_and(|s| s.datacenter == datacenter))
         .cloned()
         .unwrap_or_default()
 }
 
 /// Identity of the dc2 that a gateway knows.
-fn identity(datacenter: &Site) -> String {
-    status(datacenter, "dc2").site.unwrap_or_default().identity
+fn identity(datacenter: &TestDatacenter) -> String {
+    status(datacenter, "dc2").record.unwrap_or_default().identity
 }
 
 /// Waits until a gateway reports this about the name dc2, also among its warnings.
-async fn says(datacenter: &Site, words: &str) {
+async fn says(datacenter: &TestDatacenter, words: &str) {
     let text = || {
         let status = status(datacenter, "dc2");
         status.name_taken.contains(words) && status.warnings.contains(&status.name_taken)
@@ -46,7 +47,7 @@ async fn says(datacenter: &Site, words: &str) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_datacenters_do_not_answer_to_one_name() {
     let federation = Federation::new(&["dc1", "dc2"]);
-    let one = federation.site("dc1").start().await;
+    let one = federation.datacenter("dc1").start().await;
     let first = cluster(&federation, "first", &one).await;
     eventually("the identity of dc2 is known", || !identity(&one).is_empty()).await;
     let second = cluster(&federation, "second", &one).await;
@@ -66,7 +67,7 @@ async fn two_datacenters_do_not_answer_to_one_name() {
     // The gateway of the second cluster is never listed as one of the first, neither now nor after its end.
     second.kill().await;
     eventually("the first has one gateway", || {
-        let gateways = status(&one, "dc2").site.unwrap_or_default().gateways;
+        let gateways = status(&one, "dc2").record.unwrap_or_default().gateways;
         gateways.iter().map(|gateway| gateway.name.as_str()).eq(["first"])
     })
     .await;
@@ -79,7 +80,7 @@ async fn of_two_datacenters_that_are_linked_already_the_second_is_cut_off() {
     // The gossiped addresses do not answer, so that dc2 is linked only where it is configured to dial.
     let silent = Silent::start().await;
     let nowhere = vec![format!("127.0.0.1:{}", silent.port)];
-    let apart = async |name| federation.site(name).with(|c| c.advertise = nowhere.clone()).start().await;
+    let apart = async |name| federation.datacenter(name).with(|c| c.advertise = nowhere.clone()).start().await;
     let one = apart("dc1").await;
     let three = apart("dc3").await;
     let first = cluster(&federation, "gw-dc2", &one).await;
@@ -87,12 +88,12 @@ async fn of_two_datacenters_that_are_linked_already_the_second_is_cut_off() {
     let second = cluster(&federation, "gw-dc2", &three).await;
     eventually("dc3 knows the identity of the second", || !identity(&three).is_empty()).await;
     // A gateway of the previous release has no identity: it stays linked whatever happens to the others.
-    let old = federation.site("dc2").outbound_only().dials(&[three.addr()]).with(|c| c.node_name = "old".into());
+    let old = federation.datacenter("dc2").outbound_only().dials(&[three.addr()]).with(|c| c.node_name = "old".into());
     let old = old.start().await;
     old.linked("dc3").await;
     eventually("both are linked", || first.path("dc1") == "quic" && second.path("dc3") == "quic").await;
 
-    let four = federation.site("dc4").outbound_only().dials(&[one.addr(), three.addr()]).start().await;
+    let four = federation.datacenter("dc4").outbound_only().dials(&[one.addr(), three.addr()]).start().await;
     says(&three, "is refused while the other one is linked with dc1").await;
     says(&second, "dc3 refuses").await;
     // Other datacenters that met the second one may report it as well.
@@ -119,7 +120,7 @@ async fn gateways_of_one_datacenter_agree_on_who_has_a_name() {
     let federation = Federation::new(&["dc1", "dc2"]);
     let shared_state = SharedState::memory();
     let gateway = async |name: &str| {
-        let plan = federation.site("dc1").with(|c| c.node_name = name.to_owned());
+        let plan = federation.datacenter("dc1").with(|c| c.node_name = name.to_owned());
         Plan { shared_state: Some(shared_state.clone()), ..plan }.start().await
     };
     let a = gateway("a").await;
@@ -130,7 +131,7 @@ async fn gateways_of_one_datacenter_agree_on_who_has_a_name() {
     let second = cluster(&federation, "second", &b).await;
     eventually("b knows the identity of the second", || !identity(&b).is_empty()).await;
     // Now each cluster learns of the other gateway of dc1, and dials it.
-    let member = |datacenter: &Site| Member {
+    let member = |datacenter: &TestDatacenter| Member {
         name: datacenter.plan.config.node_name.clone(),
         addr: datacenter.addr(),
         tags: [(tag::GATEWAY, datacenter.addr().port().to_string()), (tag::GATEWAY_WAN, datacenter.addr().to_string())]
@@ -155,7 +156,7 @@ async fn gateways_of_one_datacenter_agree_on_who_has_a_name() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_datacenter_that_was_built_anew_is_linked_whatever_others_kept_of_the_old_one() {
     let federation = Federation::new(&["dc1", "dc2", "dc3"]);
-    let one = federation.site("dc1").start().await;
+    let one = federation.datacenter("dc1").start().await;
     let liar = Rogue::link(&federation, "dc3", &one).await;
     let now = unix_time();
     let old = GatewayRecord { identity: "old".into(), until: now + 3600, ..record("dc2", "gone", 1) };
@@ -175,7 +176,7 @@ async fn a_datacenter_that_was_built_anew_is_linked_whatever_others_kept_of_the_
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_datacenter_whose_clock_is_wrong_keeps_its_name() {
     let federation = Federation::new(&["dc1", "dc2", "dc3"]);
-    let one = federation.site("dc1").start().await;
+    let one = federation.datacenter("dc1").start().await;
     let second = cluster(&federation, "second", &one).await;
     eventually("dc1 knows the identity of the second", || !identity(&one).is_empty()).await;
     // The first cluster is linked with dc3.
@@ -194,14 +195,14 @@ async fn a_datacenter_whose_clock_is_wrong_keeps_its_name() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn whoever_has_a_disputed_name_signs_what_others_ask() {
     let federation = Federation::new(&["dc2", "dc3"]);
-    let two = federation.site("dc2");
+    let two = federation.datacenter("dc2");
     let two = Plan { shared_state: Some(SharedState::memory()), ..two }.start().await;
     let three = Rogue::link(&federation, "dc3", &two).await;
     let asks = GatewayRecord { contested: vec!["dc2".into()], question: 77, version: 2, ..three.record() };
     tell(&federation, &three, vec![GatewayRecord { until: unix_time() + 3600, ..asks }]).await;
     let answers = || {
         let names = three.frames().into_iter().filter_map(|frame| frame.name);
-        names.filter_map(|name| GatewayRecord::decode(name.site.as_slice()).ok()).any(|name| name.answers == [77])
+        names.filter_map(|name| GatewayRecord::decode(name.record.as_slice()).ok()).any(|name| name.answers == [77])
     };
     eventually("dc2 answers", answers).await;
 }
@@ -210,10 +211,10 @@ async fn whoever_has_a_disputed_name_signs_what_others_ask() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn disputes_that_change_all_the_time_are_told_of_once() {
     let federation = Federation::new(&["dc1", "dc2", "dc3", "dc4"]);
-    let one = federation.site("dc1").start().await;
+    let one = federation.datacenter("dc1").start().await;
     let mut others = Vec::new();
     for name in ["dc2", "dc4"] {
-        let plan = federation.site(name).outbound_only().dials(&[one.addr()]);
+        let plan = federation.datacenter(name).outbound_only().dials(&[one.addr()]);
         others.push(Plan { shared_state: Some(SharedState::memory()), ..plan }.start().await);
         one.linked(name).await;
     }
@@ -230,7 +231,7 @@ async fn disputes_that_change_all_the_time_are_told_of_once() {
 
     let names = |record: &GatewayRecord| {
         let proofs = record.claims.iter().filter_map(|claim| claim.proof.as_ref());
-        Vec::from_iter(proofs.map(|proof| GatewayRecord::decode(proof.site.as_slice()).unwrap().datacenter))
+        Vec::from_iter(proofs.map(|proof| GatewayRecord::decode(proof.record.as_slice()).unwrap().datacenter))
     };
     let claimed = || {
         let mut reported: Vec<GatewayRecord> = records(&liar, "dc1").collect();
@@ -258,7 +259,7 @@ struct Probe {
 async fn a_gateway_whose_clock_is_behind_prefers_the_newer_record() {
     const HOUR: u64 = 3600;
     let federation = Federation::new(&["dc1", "dc2", "dc3"]);
-    let one = federation.site("dc1").start().await;
+    let one = federation.datacenter("dc1").start().await;
     let three = Rogue::link(&federation, "dc3", &one).await;
     let time = unix_time() + 3 * HOUR;
     let probe = Probe { unix_ms: time * 1000 }.encode_to_vec();
@@ -275,7 +276,7 @@ async fn a_gateway_whose_clock_is_behind_prefers_the_newer_record() {
     };
     let of_before = started("old", time - 24 * HOUR);
     let shows = |name: &str| {
-        status(&one, "dc2").site.is_some_and(|datacenter| datacenter.servers.iter().any(|s| s.name == name))
+        status(&one, "dc2").record.is_some_and(|datacenter| datacenter.servers.iter().any(|s| s.name == name))
     };
     tell_with(&federation, &three, vec![of_before], Some(name.clone())).await;
     eventually("the old record is known", || shows("old")).await;
@@ -290,7 +291,7 @@ fn unix_time() -> u64 {
 /// Signed records of a datacenter that the rogue received.
 fn records(rogue: &Rogue, datacenter: &'static str) -> impl Iterator<Item = GatewayRecord> + use<> {
     let signed = rogue.frames().into_iter().flat_map(|frame| frame.signed);
-    let records = signed.map(|signed| GatewayRecord::decode(signed.site.as_slice()).unwrap());
+    let records = signed.map(|signed| GatewayRecord::decode(signed.record.as_slice()).unwrap());
     records.filter(move |record| record.datacenter == datacenter)
 }
 
@@ -330,7 +331,7 @@ async fn tell_with(federation: &Federation, rogue: &Rogue, records: Vec<GatewayR
         name: name.map(|name| signed(federation, &rogue.datacenter, &name)),
         ..GossipFrame::default()
     };
-    rogue.say(FRAME, &frame.encode_to_vec()).await;
+    rogue.send_message(FRAME, &frame.encode_to_vec()).await;
 }
 
 /// Signs a record as a gateway of that datacenter does.
@@ -339,5 +340,5 @@ fn signed(federation: &Federation, datacenter: &str, record: &GatewayRecord) -> 
     let body = record.encode_to_vec();
     let certificate = ring::digest::digest(&ring::digest::SHA256, &material.chain()[0]).as_ref().to_vec();
     let signature = sign_as_self(&material, "gateway record", &body).unwrap();
-    SignedRecord { site: body, certificate, scheme: u32::from(signature.scheme), signature: signature.bytes }
+    SignedRecord { record: body, certificate, scheme: u32::from(signature.scheme), signature: signature.bytes }
 }

@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use causeway_certs::authority::Authority;
 use causeway_certs::material::{Files, Material};
-use causeway_certs::tls_config::join::{client, pin};
+use causeway_certs::tls_config::join::{client, fingerprint};
 use causeway_certs::tls_config::wan_client;
 use causeway_gateway::federation::join::{
     CreateError, JoinError, Keys, Purpose, Refusal, Secret, Token, redeem, redeem_through,
 };
 use causeway_gateway::federation::membership::RemoveError;
 use causeway_gateway::{Access, Config, Dependencies, Extras, Gateway, Proxy, SharedState};
-use causeway_gateway_testkit::support::{Federation, Plan, SOON, free_port, unary, until};
+use causeway_gateway_testkit::support::{Federation, Plan, TEST_TIMEOUT, free_port, unary, until};
 use causeway_proto::acl::{ItemReply, LogoutReply, ReplicationReply};
 use causeway_proto::channel::{Channel, TransportError};
 use causeway_proto::member::Members;
@@ -59,7 +59,7 @@ async fn issuer_before(
     let read = |name: &str| std::fs::read(federation.dir.0.join(name)).unwrap();
     let pems = (read("consul-agent-ca.pem"), read("consul-agent-ca-key.pem"));
     let authority = Arc::new(Authority::from_pem(&pems.0, &pems.1).unwrap());
-    let Plan { config, material, .. } = federation.site("a").with(change);
+    let Plan { config, material, .. } = federation.datacenter("a").with(change);
     let (members, watch) = watch::channel(Members::default());
     let world = Dependencies { material, servers, members: watch };
     let stop = CancellationToken::new();
@@ -163,12 +163,12 @@ async fn another_gateway_of_the_issuers_datacenter_dials_the_others() {
     let federation = Federation::new(&["a", "b"]);
     let issuer = issuer(&federation).await;
     assert!(matches!(issuer.token_for("a", Purpose::Datacenter).await, Err(CreateError::Own(_))));
-    let b = federation.site("b").dials(&[issuer.gateway.local_addr()]).start().await;
+    let b = federation.datacenter("b").dials(&[issuer.gateway.local_addr()]).start().await;
     let address = b.addr().to_string();
     until("the gateway to be told where b is", || {
-        let datacenters = issuer.gateway.sites();
+        let datacenters = issuer.gateway.statuses();
         let datacenters = datacenters.borrow();
-        let gateways = datacenters.iter().filter_map(|s| s.site.as_ref()).flat_map(|s| &s.gateways);
+        let gateways = datacenters.iter().filter_map(|s| s.record.as_ref()).flat_map(|s| &s.gateways);
         gateways.flat_map(|g| &g.addresses).any(|reported| *reported == address)
     })
     .await;
@@ -221,7 +221,7 @@ async fn refusals_spend_nothing() {
     let token = issuer.token("b").await;
     let keys = Keys::new(None).unwrap();
     assert_eq!(refusal(&redeem(&token, "c", &keys).await.unwrap_err()), Some(Refusal::OtherName));
-    let mut forged = Token::new([1; 32], pin(issuer.authority.der()), token.addresses.clone());
+    let mut forged = Token::new([1; 32], fingerprint(issuer.authority.der()), token.addresses.clone());
     forged.issuer = "a".into();
     forged.domain = "consul".into();
     forged.datacenter = "b".into();
@@ -240,14 +240,14 @@ async fn connect(issuer: &Issuer, expect: [u8; 32]) -> Result<quinn::Connection,
 }
 
 async fn closed(conn: &quinn::Connection) {
-    tokio::time::timeout(SOON, conn.closed()).await.expect("the gateway closes it");
+    tokio::time::timeout(TEST_TIMEOUT, conn.closed()).await.expect("the gateway closes it");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stranger_gets_nowhere() {
     let federation = Federation::new(&["a"]);
     let issuer = issuer(&federation).await;
-    let right = pin(issuer.authority.der());
+    let right = fingerprint(issuer.authority.der());
 
     // The client refuses an authority with another fingerprint.
     assert!(connect(&issuer, [7; 32]).await.is_err());
@@ -260,7 +260,7 @@ async fn a_stranger_gets_nowhere() {
         assert!(recv.read_to_end(4096).await.is_err());
     }
 
-    let ended = tokio::time::timeout(SOON, conn.closed()).await.unwrap();
+    let ended = tokio::time::timeout(TEST_TIMEOUT, conn.closed()).await.unwrap();
     assert!(matches!(ended, ConnectionError::ApplicationClosed(_)), "{ended}");
     // On the joining protocol, a call to a server is an invalid request, and no second stream is accepted.
     let conn = connect(&issuer, right).await.unwrap();
@@ -428,6 +428,6 @@ async fn joining_and_linking_over_ipv6() {
     let token = issuer.token("b").await;
     let token = aimed(&token, &["127.0.0.1:9".parse().unwrap(), address]);
     redeem(&token, "b", &Keys::new(None).unwrap()).await.unwrap();
-    let b = federation.site("b").outbound_only().dials(&[address]).start().await;
+    let b = federation.datacenter("b").outbound_only().dials(&[address]).start().await;
     b.linked("a").await;
 }

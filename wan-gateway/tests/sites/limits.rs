@@ -19,13 +19,13 @@ pub(super) struct CallingPair {
 }
 
 impl CallingPair {
-    pub(super) fn ask_each_other(one: &Site, two: &Site) -> Self {
+    pub(super) fn ask_each_other(one: &TestDatacenter, two: &TestDatacenter) -> Self {
         let (answered, mut asking) = (Arc::<[AtomicUsize; 2]>::default(), JoinSet::new());
         for (way, (channel, to)) in both(one, two).into_iter().enumerate() {
             let answered = Arc::clone(&answered);
             asking.spawn(async move {
                 loop {
-                    let answer = ask(&channel, GET, to, "x").await;
+                    let answer = send_request(&channel, GET, to, "x").await;
                     answered[way].fetch_add(usize::from(answer.is_ok()), Ordering::SeqCst);
                     // Leaves processor time to other tests.
                     tokio::time::sleep(Duration::from_millis(5)).await;
@@ -68,7 +68,7 @@ async fn a_datacenter_that_uses_up_each_limit_is_refused_by_its_name_and_others_
 /// The datacenter of this name exhausts these limits of a new gateway in turn.
 async fn uses_up(name: &'static str, limits: Vec<&'static str>) {
     let federation = Arc::new(Federation::new(&["dc1", "dc2", name]));
-    let two = Plan { wrap: Some(limited), ..federation.site("dc2") }.with(|config| {
+    let two = Plan { wrap: Some(limited), ..federation.datacenter("dc2") }.with(|config| {
         let limits = &mut config.limits;
         limits.calls_in = 8;
         limits.views_in = 4;
@@ -80,7 +80,7 @@ async fn uses_up(name: &'static str, limits: Vec<&'static str>) {
         limits.view_bytes = 16 << 20;
     });
     let two = two.start().await;
-    let one = federation.site("dc1").dials(&[two.addr()]).start().await;
+    let one = federation.datacenter("dc1").dials(&[two.addr()]).start().await;
     one.linked("dc2").await;
     two.linked("dc1").await;
     let silent = Silent::start().await;
@@ -111,14 +111,14 @@ async fn several_greedy_datacenters_at_once_harm_nobody_else() {
     metrics();
     let names = ["greedy-1", "greedy-2", "greedy-3", "greedy-4"];
     let federation = Arc::new(Federation::new(&[&["dc1", "dc2"], &names[..]].concat()));
-    let two = federation.site("dc2").with(|config| {
+    let two = federation.datacenter("dc2").with(|config| {
         let limits = &mut config.limits;
         limits.calls_in = 4;
         limits.streams_in = 40;
         limits.relayed_rate = 64 << 10;
     });
     let two = two.start().await;
-    let one = federation.site("dc1").dials(&[two.addr()]).start().await;
+    let one = federation.datacenter("dc1").dials(&[two.addr()]).start().await;
     one.linked("dc2").await;
     two.linked("dc1").await;
     let silent = Silent::start().await;

@@ -13,7 +13,7 @@ use causeway_gateway::diagnostics::doctor::CheckResult;
 use causeway_gateway::federation::membership::{Readmission, RemoveError};
 use causeway_gateway::{Dependencies, Extras, Gateway, SharedState};
 use causeway_gateway_testkit::support::*;
-use causeway_proto::federation::v1::{SiteState, SiteStatus};
+use causeway_proto::federation::v1::{GatewayState, GatewayStatus};
 use causeway_proto::member::Members;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -37,14 +37,14 @@ fn authority(federation: &Federation) -> Arc<Authority> {
     Arc::new(Authority::from_pem(&read("consul-agent-ca.pem"), &read("consul-agent-ca-key.pem")).unwrap())
 }
 
-fn state(gateway: &Gateway, datacenter: &str) -> Option<SiteState> {
-    let datacenters = gateway.sites();
+fn state(gateway: &Gateway, datacenter: &str) -> Option<GatewayState> {
+    let datacenters = gateway.statuses();
     let datacenters = datacenters.borrow();
-    let of = |s: &&SiteStatus| s.site.as_ref().is_some_and(|s| s.datacenter == datacenter);
-    datacenters.iter().find(of).map(SiteStatus::state)
+    let of = |s: &&GatewayStatus| s.record.as_ref().is_some_and(|s| s.datacenter == datacenter);
+    datacenters.iter().find(of).map(GatewayStatus::state)
 }
 
-async fn becomes(what: &str, gateway: &Gateway, datacenter: &str, expected: Option<SiteState>) {
+async fn becomes(what: &str, gateway: &Gateway, datacenter: &str, expected: Option<GatewayState>) {
     until(&format!("{what}: {datacenter} {expected:?}"), || state(gateway, datacenter) == expected).await;
 }
 
@@ -57,23 +57,24 @@ async fn a_removed_datacenter_is_cut_off_everywhere_and_stays_out_over_restarts(
         shared_state: Some(shared_state.clone()),
         ..Extras::default()
     };
-    let a = full(federation.site("a"), signs()).await;
+    let a = full(federation.datacenter("a"), signs()).await;
     // Another gateway of the same datacenter, without the authority's key.
-    let second = federation.site("a").with(|c| c.node_name = "gw-a2".into());
+    let second = federation.datacenter("a").with(|c| c.node_name = "gw-a2".into());
     let second =
         full(second, Extras { authority: None, shared_state: Some(shared_state.clone()), ..Extras::default() }).await;
     let dir = federation.dir.0.join("b-data");
     let saved = dir.clone();
-    let b = federation.site("b").dials(&[a.gateway.local_addr()]).with(|c| c.data_dir = Some(saved)).start().await;
+    let b =
+        federation.datacenter("b").dials(&[a.gateway.local_addr()]).with(|c| c.data_dir = Some(saved)).start().await;
     let peers = [a.gateway.local_addr(), b.addr(), second.gateway.local_addr()];
-    let c = federation.site("c").outbound_only().dials(&peers).start().await;
+    let c = federation.datacenter("c").outbound_only().dials(&peers).start().await;
     let created = SystemTime::now();
     for (name, gateway) in [("a", &a.gateway), ("a2", &second.gateway), ("b", b.gateway())] {
-        becomes(name, gateway, "c", Some(SiteState::Linked)).await;
+        becomes(name, gateway, "c", Some(GatewayState::Linked)).await;
     }
     // Calls in flight end, too.
     let channel = b.channel();
-    let under_way = tokio::spawn(async move { ask(&channel, NEVER, "c", "").await });
+    let under_way = tokio::spawn(async move { send_request(&channel, NEVER, "c", "").await });
     until("the call at c", || c.toy.begun.load(Ordering::SeqCst) > 0).await;
 
     assert!(a.gateway.remove("c".into()).await.unwrap(), "it is signed");
@@ -81,18 +82,18 @@ async fn a_removed_datacenter_is_cut_off_everywhere_and_stays_out_over_restarts(
         becomes(name, gateway, "c", None).await;
     }
     assert!(under_way.await.unwrap().is_err());
-    assert!(ask(&b.channel(), GET, "c", "x").await.is_err());
+    assert!(send_request(&b.channel(), GET, "c", "x").await.is_err());
     // c learns why, and stays out.
     until("c to be told", || {
-        let datacenters = c.gateway().sites();
+        let datacenters = c.gateway().statuses();
         let datacenters = datacenters.borrow();
         datacenters.iter().any(|s| s.last_error.contains("removed from the federation"))
     })
     .await;
     // b has no configured peers after its restart, and still knows of the removal.
-    let again = async |b: Site| {
+    let again = async |b: TestDatacenter| {
         let b = b.kill().await.with(|c| c.peers.clear()).start().await;
-        becomes("b, again", b.gateway(), "a", Some(SiteState::Linked)).await;
+        becomes("b, again", b.gateway(), "a", Some(GatewayState::Linked)).await;
         assert!(!stays(&b, "c", Duration::from_secs(1)).await, "c is back at b");
         b
     };
@@ -103,7 +104,7 @@ async fn a_removed_datacenter_is_cut_off_everywhere_and_stays_out_over_restarts(
     assert!(second.gateway.readmit("c".into(), Readmission::NewCertificates).await.is_err());
     assert!(a.gateway.readmit("c".into(), Readmission::NewCertificates).await.unwrap());
     until("c to be told of its certificate", || {
-        let datacenters = c.gateway().sites();
+        let datacenters = c.gateway().statuses();
         let datacenters = datacenters.borrow();
         datacenters.iter().any(|s| s.last_error.contains("before c was readmitted"))
     })
@@ -113,15 +114,15 @@ async fn a_removed_datacenter_is_cut_off_everywhere_and_stays_out_over_restarts(
     write(&c.plan.material.files(), "c", &[&authority], &authority);
     assert!(c.plan.material.reload().unwrap());
     for (name, gateway) in [("a", &a.gateway), ("a2", &second.gateway), ("b", b.gateway())] {
-        becomes(name, gateway, "c", Some(SiteState::Linked)).await;
+        becomes(name, gateway, "c", Some(GatewayState::Linked)).await;
     }
     // Without the key, a removal applies to this gateway only.
     assert!(!second.gateway.remove("c".into()).await.unwrap());
     becomes("a2", &second.gateway, "c", None).await;
-    assert_eq!(state(&a.gateway, "c"), Some(SiteState::Linked));
+    assert_eq!(state(&a.gateway, "c"), Some(GatewayState::Linked));
     // Undoes a removal by mistake.
     assert!(!second.gateway.readmit("c".into(), Readmission::AllCertificates).await.unwrap());
-    becomes("a2", &second.gateway, "c", Some(SiteState::Linked)).await;
+    becomes("a2", &second.gateway, "c", Some(GatewayState::Linked)).await;
 }
 
 /// An operator may accept the old certificates later, too.
@@ -130,10 +131,10 @@ async fn old_certificates_are_accepted_again_after_a_readmission_without_them() 
     let federation = Federation::new(&["a", "b"]);
     let signs = Extras { authority: Some(authority(&federation)), ..Extras::default() };
     let created = SystemTime::now();
-    let a = full(federation.site("a"), signs).await;
+    let a = full(federation.datacenter("a"), signs).await;
     let a = &a.gateway;
-    let b = federation.site("b").dials(&[a.local_addr()]).start().await;
-    becomes("a", a, "b", Some(SiteState::Linked)).await;
+    let b = federation.datacenter("b").dials(&[a.local_addr()]).start().await;
+    becomes("a", a, "b", Some(GatewayState::Linked)).await;
 
     let readmit = |how| a.readmit("b".into(), how);
     assert!(matches!(readmit(Readmission::NewCertificates).await, Err(RemoveError::Member(_))));
@@ -144,19 +145,19 @@ async fn old_certificates_are_accepted_again_after_a_readmission_without_them() 
     until("certificates to be from before", || created.elapsed().is_ok_and(|age| age > Duration::from_secs(1))).await;
     assert!(readmit(Readmission::NewCertificates).await.unwrap());
     until("b to be told of its certificate", || {
-        let datacenters = b.gateway().sites();
+        let datacenters = b.gateway().statuses();
         let datacenters = datacenters.borrow();
         datacenters.iter().any(|s| s.last_error.contains("before b was readmitted"))
     })
     .await;
-    assert!(a.readmitted("b").is_some());
+    assert!(a.readmitted_at("b").is_some());
 
     // Repeating it changes nothing.
     for _ in 0..2 {
         assert!(readmit(Readmission::AllCertificates).await.unwrap());
-        assert_eq!(a.readmitted("b"), None);
+        assert_eq!(a.readmitted_at("b"), None);
     }
-    becomes("a", a, "b", Some(SiteState::Linked)).await;
+    becomes("a", a, "b", Some(GatewayState::Linked)).await;
     assert!(matches!(a.readmit("c".into(), Readmission::AllCertificates).await, Err(RemoveError::Unknown(_))));
 }
 
@@ -169,19 +170,19 @@ async fn a_datacenter_that_was_away_learns_of_a_removal_when_it_is_back() {
         shared_state: Some(SharedState::memory()),
         ..Extras::default()
     };
-    let a = full(federation.site("a"), extras).await;
-    let c = federation.site("c").dials(&[a.gateway.local_addr()]).start().await;
+    let a = full(federation.datacenter("a"), extras).await;
+    let c = federation.datacenter("c").dials(&[a.gateway.local_addr()]).start().await;
     let saved = federation.dir.0.join("d-data");
     let peers = [a.gateway.local_addr(), c.addr()];
-    let d = federation.site("d").dials(&peers).with(|config| config.data_dir = Some(saved)).start().await;
-    becomes("a", &a.gateway, "c", Some(SiteState::Linked)).await;
-    becomes("d", d.gateway(), "c", Some(SiteState::Linked)).await;
+    let d = federation.datacenter("d").dials(&peers).with(|config| config.data_dir = Some(saved)).start().await;
+    becomes("a", &a.gateway, "c", Some(GatewayState::Linked)).await;
+    becomes("d", d.gateway(), "c", Some(GatewayState::Linked)).await;
     let d = d.kill().await;
     assert!(a.gateway.remove("c".into()).await.unwrap(), "it is signed");
     becomes("a", &a.gateway, "c", None).await;
 
     let d = d.start().await;
-    becomes("d, again", d.gateway(), "a", Some(SiteState::Linked)).await;
+    becomes("d, again", d.gateway(), "a", Some(GatewayState::Linked)).await;
     becomes("d, again", d.gateway(), "c", None).await;
     // It dials the datacenters that it knows until it learns of the removal.
     let reported = async {
@@ -189,15 +190,15 @@ async fn a_datacenter_that_was_away_learns_of_a_removal_when_it_is_back() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    assert!(tokio::time::timeout(SOON, reported).await.is_ok(), "c is linked with d");
-    assert!(ask(&d.channel(), GET, "c", "x").await.is_err());
+    assert!(tokio::time::timeout(TEST_TIMEOUT, reported).await.is_ok(), "c is linked with d");
+    assert!(send_request(&d.channel(), GET, "c", "x").await.is_err());
 }
 
 /// Whether a datacenter is linked at any moment within this time.
-async fn stays(dc: &Site, datacenter: &str, within: Duration) -> bool {
+async fn stays(dc: &TestDatacenter, datacenter: &str, within: Duration) -> bool {
     let end = Instant::now() + within;
     while Instant::now() < end {
-        if state(dc.gateway(), datacenter) == Some(SiteState::Linked) {
+        if state(dc.gateway(), datacenter) == Some(GatewayState::Linked) {
             return true;
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -254,7 +255,7 @@ async fn load(
 ) -> Vec<String> {
     let mut failed = Vec::new();
     while !stop.load(Ordering::SeqCst) {
-        match tokio::time::timeout(SOON, ask(&channel, path, to, "x")).await {
+        match tokio::time::timeout(TEST_TIMEOUT, send_request(&channel, path, to, "x")).await {
             Ok(Ok((by, _))) => assert_eq!(by, to),
             other => failed.push(format!("{other:?}")),
         }
@@ -316,8 +317,8 @@ async fn authorities_are_exchanged_without_a_break_and_one_that_is_dropped_cuts_
     let created = || (wan.handshakes() as u64, wan.tcp_connections());
 
     // The standby link over TCP follows a second or two after the link.
-    let links = |datacenter: &SiteStatus| datacenter.candidates.iter().filter(|c| !c.gateway.is_empty()).count();
-    until("a link and its standby", || b.gateway().sites().borrow().iter().any(|datacenter| links(datacenter) == 2))
+    let links = |datacenter: &GatewayStatus| datacenter.candidates.iter().filter(|c| !c.gateway.is_empty()).count();
+    until("a link and its standby", || b.gateway().statuses().borrow().iter().any(|datacenter| links(datacenter) == 2))
         .await;
     let first = created();
     let stop = Arc::new(AtomicBool::new(false));
@@ -349,21 +350,21 @@ async fn authorities_are_exchanged_without_a_break_and_one_that_is_dropped_cuts_
     let failed = calls.await.unwrap();
     assert!(failed.is_empty(), "{failed:?}");
     // Now a trusts another authority only, and closes the live link.
-    assert_eq!(state(a.gateway(), "b"), Some(SiteState::Linked));
+    assert_eq!(state(a.gateway(), "b"), Some(GatewayState::Linked));
 
     let third = Authority::create(30, &[], SystemTime::now()).unwrap();
     papers[0].renew(&[&third], &third);
-    becomes("a", a.gateway(), "b", Some(SiteState::Unreachable)).await;
+    becomes("a", a.gateway(), "b", Some(GatewayState::Unreachable)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_hub_that_moves_is_found_again_by_one_that_restarts() {
     let federation = Federation::new(&["a", "b", "c"]);
-    let b = federation.site("b").start().await;
-    let a = federation.site("a").dials(&[b.addr()]).start().await;
+    let b = federation.datacenter("b").start().await;
+    let a = federation.datacenter("a").dials(&[b.addr()]).start().await;
     let dir = federation.dir.0.join("c-data");
     let first = a.addr();
-    let c = federation.site("c").outbound_only().dials(&[first]).with(|c| c.data_dir = Some(dir)).start().await;
+    let c = federation.datacenter("c").outbound_only().dials(&[first]).with(|c| c.data_dir = Some(dir)).start().await;
     c.linked("a").await;
 
     // c knows b only from a.
@@ -387,8 +388,8 @@ async fn a_hub_that_moves_is_found_again_by_one_that_restarts() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn both_ends_say_what_is_in_the_way() {
     let federation = Federation::new(&["a", "b"]);
-    let a = federation.site("a").start().await;
-    let b = federation.site("b").outbound_only().dials(&[a.addr()]).start().await;
+    let a = federation.datacenter("a").start().await;
+    let b = federation.datacenter("b").outbound_only().dials(&[a.addr()]).start().await;
     b.linked("a").await;
     a.linked("b").await;
 
@@ -405,7 +406,7 @@ async fn both_ends_say_what_is_in_the_way() {
 
     let a_addr = a.addr();
     a.stop().await;
-    b.state("a", Some(SiteState::Unreachable), SOON).await;
+    b.state("a", Some(GatewayState::Unreachable), TEST_TIMEOUT).await;
     let found = b.gateway().doctor(Some("a".to_owned())).await.unwrap();
     let failed: Vec<_> = found.iter().filter(|f| f.verdict == CheckResult::Fail).collect();
     let at = a_addr.to_string();
@@ -417,14 +418,14 @@ async fn both_ends_say_what_is_in_the_way() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_doctor_says_who_was_removed_at_both_ends() {
     let federation = Federation::new(&["a", "b"]);
-    let a = federation.site("a").start().await;
-    let b = federation.site("b").outbound_only().dials(&[a.addr()]).start().await;
+    let a = federation.datacenter("a").start().await;
+    let b = federation.datacenter("b").outbound_only().dials(&[a.addr()]).start().await;
     b.linked("a").await;
     a.linked("b").await;
     a.gateway().remove("b".to_owned()).await.unwrap();
     for (gateway, other, words) in [(a.gateway(), "b", "remove -undo b"), (b.gateway(), "a", "to readmit b, run")] {
         // The removed datacenter learns of it when it dials again.
-        let end = Instant::now() + SOON;
+        let end = Instant::now() + TEST_TIMEOUT;
         loop {
             let found = gateway.doctor(Some(other.to_owned())).await.unwrap();
             let mut removed = found.iter().filter(|f| f.check == "membership" && f.verdict == CheckResult::Fail);
@@ -452,11 +453,11 @@ async fn readmitted(is_dialled: bool) {
         shared_state: Some(SharedState::memory()),
         ..Extras::default()
     };
-    let a = full(federation.site("a"), extras).await;
-    let c = federation.site("c").dials(&[a.gateway.local_addr()]);
+    let a = full(federation.datacenter("a"), extras).await;
+    let c = federation.datacenter("c").dials(&[a.gateway.local_addr()]);
     let c = if is_dialled { c } else { c.outbound_only() }.start().await;
-    becomes("a", &a.gateway, "c", Some(SiteState::Linked)).await;
-    becomes("c", c.gateway(), "a", Some(SiteState::Linked)).await;
+    becomes("a", &a.gateway, "c", Some(GatewayState::Linked)).await;
+    becomes("c", c.gateway(), "a", Some(GatewayState::Linked)).await;
     assert!(a.gateway.remove("c".into()).await.unwrap());
 
     becomes("a", &a.gateway, "c", None).await;
@@ -467,7 +468,7 @@ async fn readmitted(is_dialled: bool) {
     until("a second after the certificates", || started.elapsed() > Duration::from_secs(2)).await;
     assert!(a.gateway.readmit("c".into(), Readmission::NewCertificates).await.unwrap());
     for (gateway, other) in [(c.gateway(), "a"), (&a.gateway, "c")] {
-        let end = Instant::now() + SOON;
+        let end = Instant::now() + TEST_TIMEOUT;
         loop {
             // The datacenter may be unknown for a moment.
             let found = gateway.doctor(Some(other.to_owned())).await.unwrap_or_default();
@@ -484,7 +485,7 @@ async fn readmitted(is_dialled: bool) {
 
     // `causeway federation why c` shows these reasons.
     until("a to say why there is no link", || {
-        let datacenters = a.gateway.sites();
+        let datacenters = a.gateway.statuses();
         let datacenters = datacenters.borrow();
         let ways =
             datacenters.iter().filter(|datacenter| !datacenter.local).flat_map(|datacenter| &datacenter.candidates);

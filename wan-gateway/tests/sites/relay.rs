@@ -7,54 +7,54 @@ use std::time::Instant;
 use causeway_gateway_testkit::load::ms;
 use causeway_gateway_testkit::support::*;
 use causeway_gateway_testkit::wan::Wan;
-use causeway_proto::federation::v1::{Candidate, SiteState, SiteStatus};
+use causeway_proto::federation::v1::{Candidate, GatewayState, GatewayStatus};
 
-fn status(dc: &Site, datacenter: &str) -> SiteStatus {
-    let datacenters = dc.gateway().sites().borrow().clone();
-    let found = datacenters.iter().find(|s| s.site.as_ref().is_some_and(|s| s.datacenter == datacenter));
+fn status(dc: &TestDatacenter, datacenter: &str) -> GatewayStatus {
+    let datacenters = dc.gateway().statuses().borrow().clone();
+    let found = datacenters.iter().find(|s| s.record.as_ref().is_some_and(|s| s.datacenter == datacenter));
     found.cloned().unwrap_or_default()
 }
 
 /// Waits until the condition holds for the status of a datacenter.
-async fn shows(dc: &Site, datacenter: &str, what: &str, so: impl Fn(&SiteStatus) -> bool) {
+async fn shows(dc: &TestDatacenter, datacenter: &str, what: &str, so: impl Fn(&GatewayStatus) -> bool) {
     let own = &dc.plan.config.datacenter;
-    let end = Instant::now() + SOON;
+    let end = Instant::now() + TEST_TIMEOUT;
     loop {
         let status = status(dc, datacenter);
         if so(&status) {
             return;
         }
-        assert!(Instant::now() < end, "{own}, {datacenter}: not within {SOON:?}: {what}; {status:#?}");
+        assert!(Instant::now() < end, "{own}, {datacenter}: not within {TEST_TIMEOUT:?}: {what}; {status:#?}");
         tokio::time::sleep(ms(5)).await;
     }
 }
 
 /// Waits until a datacenter is linked by this path.
-async fn path(dc: &Site, datacenter: &str, expected: &str) {
-    shows(dc, datacenter, expected, |s| s.path == expected && s.state() == SiteState::Linked).await;
+async fn path(dc: &TestDatacenter, datacenter: &str, expected: &str) {
+    shows(dc, datacenter, expected, |s| s.path == expected && s.state() == GatewayState::Linked).await;
 }
 
 /// Waits until calls take the path through this neighbour, with this number of links.
-async fn way(dc: &Site, datacenter: &str, via: &str, links: u32) {
+async fn way(dc: &TestDatacenter, datacenter: &str, via: &str, links: u32) {
     let what = format!("{links} links by {via}");
     let chosen = |c: &Candidate| c.chosen && c.via == via && c.links == links;
     shows(dc, datacenter, &what, |s| s.candidates.first().is_some_and(chosen)).await;
 }
 
-async fn asks(dc: &Site, datacenter: &str) {
-    let answer = ask(&dc.channel(), GET, datacenter, "x").await;
+async fn asks(dc: &TestDatacenter, datacenter: &str) {
+    let answer = send_request(&dc.channel(), GET, datacenter, "x").await;
     assert_eq!(answer.map(|(by, body)| (by, body.to_vec())), Ok((datacenter.to_owned(), b"x".to_vec())));
 }
 
 /// A datacenter that only dials out to these addresses.
-async fn spoke(federation: &Federation, datacenter: &str, peers: &[SocketAddr]) -> Site {
-    federation.site(datacenter).outbound_only().dials(peers).start().await
+async fn spoke(federation: &Federation, datacenter: &str, peers: &[SocketAddr]) -> TestDatacenter {
+    federation.datacenter(datacenter).outbound_only().dials(peers).start().await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn two_spokes_are_linked_through_their_hub() {
     let federation = Federation::new(&["dc1", "dc2", "dc3"]);
-    let two = federation.site("dc2").start().await;
+    let two = federation.datacenter("dc2").start().await;
     let one = spoke(&federation, "dc1", &[two.addr()]).await;
     let three = spoke(&federation, "dc3", &[two.addr()]).await;
     path(&one, "dc3", "relay via dc2").await;
@@ -70,7 +70,7 @@ async fn two_spokes_are_linked_through_their_hub() {
     for datacenter in [&one, &two, &three] {
         for dc in ["dc1", "dc3"] {
             let neighbours =
-                |s: &SiteStatus| s.site.as_ref().is_some_and(|datacenter| datacenter.neighbours == ["dc2"]);
+                |s: &GatewayStatus| s.record.as_ref().is_some_and(|datacenter| datacenter.neighbours == ["dc2"]);
             shows(datacenter, dc, "dc2 is its neighbour, and no other", neighbours).await;
         }
     }
@@ -81,7 +81,7 @@ async fn two_spokes_are_linked_through_their_hub() {
 
     // A link that the other end made serves calls of this end, too, also large ones.
     let large = vec![7_u8; 3 << 20];
-    let answer = ask(&one.channel(), GET, "dc3", large.clone()).await.unwrap();
+    let answer = send_request(&one.channel(), GET, "dc3", large.clone()).await.unwrap();
     assert!(answer.1 == large);
 }
 
@@ -89,7 +89,7 @@ async fn two_spokes_are_linked_through_their_hub() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_relayed_link_shows_its_whole_round_trip() {
     let federation = Federation::new(&["dc1", "dc2", "dc3"]);
-    let two = federation.site("dc2").start().await;
+    let two = federation.datacenter("dc2").start().await;
     let left = Wan::to(two.addr()).await;
     let right = Wan::to(two.addr()).await;
     left.delay(ms(20), ms(0));
@@ -106,8 +106,8 @@ async fn a_relayed_link_shows_its_whole_round_trip() {
 async fn a_line_of_four() {
     let federation = Federation::new(&["dc1", "dc2", "dc3", "dc4"]);
     let nowhere = |c: &mut causeway_gateway::Config| c.advertise = vec!["127.0.0.1:9".into()];
-    let two = federation.site("dc2").with(nowhere).start().await;
-    let three = federation.site("dc3").with(nowhere).dials(&[two.addr()]).start().await;
+    let two = federation.datacenter("dc2").with(nowhere).start().await;
+    let three = federation.datacenter("dc3").with(nowhere).dials(&[two.addr()]).start().await;
     let one = spoke(&federation, "dc1", &[two.addr()]).await;
     let four = spoke(&federation, "dc4", &[three.addr()]).await;
     let datacenters = [&one, &two, &three, &four];
@@ -130,10 +130,10 @@ async fn a_line_of_four() {
 
 /// Two paths from dc1 to dc3, through dc2 and dc4. The one through dc2 is shorter.
 struct Ring {
-    one: Site,
-    two: Site,
-    three: Site,
-    _four: Site,
+    one: TestDatacenter,
+    two: TestDatacenter,
+    three: TestDatacenter,
+    _four: TestDatacenter,
     by_two: Wan,
     _by_four: Wan,
 }
@@ -143,8 +143,8 @@ impl Ring {
         let federation = Federation::new(&["dc1", "dc2", "dc3", "dc4"]);
         // The announced addresses do not answer, so that all traffic crosses the emulated networks.
         let nowhere = |c: &mut causeway_gateway::Config| c.advertise = vec!["127.0.0.1:9".into()];
-        let two = federation.site("dc2").with(nowhere).start().await;
-        let four = federation.site("dc4").with(nowhere).start().await;
+        let two = federation.datacenter("dc2").with(nowhere).start().await;
+        let four = federation.datacenter("dc4").with(nowhere).start().await;
         let by_two = Wan::to(two.addr()).await;
         let by_four = Wan::to(four.addr()).await;
         by_two.delay(ms(5), ms(0));
@@ -163,7 +163,7 @@ async fn a_dead_middle_is_gone_around() {
     let Ring { one, two, three, _four, by_two, _by_four } = Ring::new().await;
     asks(&one, "dc3").await;
     let channel = one.channel();
-    let in_flight = tokio::spawn(async move { ask(&channel, NEVER, "dc3", "").await });
+    let in_flight = tokio::spawn(async move { send_request(&channel, NEVER, "dc3", "").await });
     until("the call at dc3", || three.toy.begun.load(Ordering::SeqCst) >= 2).await;
     two.kill().await;
     drop(by_two);
@@ -184,9 +184,9 @@ async fn a_path_that_becomes_dear_is_left() {
     asks(&one, "dc3").await;
     let channel = one.channel();
     by_two.delay(ms(600), ms(0));
-    let end = Instant::now() + SOON;
+    let end = Instant::now() + TEST_TIMEOUT;
     while status(&one, "dc3").path != "relay via dc4" {
-        ask(&channel, GET, "dc3", "x").await.unwrap();
+        send_request(&channel, GET, "dc3", "x").await.unwrap();
         assert!(Instant::now() < end, "not re-routed: {:#?}", status(&one, "dc3"));
     }
     // The old path is no longer chosen, and its status says why.
@@ -199,9 +199,9 @@ async fn a_path_that_becomes_dear_is_left() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_direct_link_wins() {
     let federation = Federation::new(&["dc1", "dc2", "dc3"]);
-    let two = federation.site("dc2").start().await;
+    let two = federation.datacenter("dc2").start().await;
     let nowhere = |c: &mut causeway_gateway::Config| c.advertise = vec!["127.0.0.1:9".into()];
-    let three = federation.site("dc3").with(nowhere).dials(&[two.addr()]).start().await;
+    let three = federation.datacenter("dc3").with(nowhere).dials(&[two.addr()]).start().await;
     let wan = Wan::to(three.addr()).await;
     wan.blackout(true);
     let one = spoke(&federation, "dc1", &[two.addr(), wan.addr]).await;
@@ -210,7 +210,7 @@ async fn a_direct_link_wins() {
     wan.blackout(false);
     path(&one, "dc3", "quic").await;
     asks(&one, "dc3").await;
-    let relayed = |datacenter: &Site, dc: &str| {
+    let relayed = |datacenter: &TestDatacenter, dc: &str| {
         status(datacenter, dc).candidates.iter().filter(|c| !c.gateway.is_empty() && !c.via.is_empty()).count()
     };
     until("the relayed link goes", || relayed(&one, "dc3") + relayed(&three, "dc1") == 0).await;
@@ -224,7 +224,7 @@ async fn a_direct_link_wins() {
 async fn many_spokes_on_one_hub_reach_each_other() {
     let names = ["dc0", "dc1", "dc2", "dc3", "dc4", "dc5"];
     let federation = Federation::new(&names);
-    let hub = federation.site("dc0").start().await;
+    let hub = federation.datacenter("dc0").start().await;
     let mut spokes = Vec::new();
     for name in &names[1..] {
         spokes.push(spoke(&federation, name, &[hub.addr()]).await);
@@ -236,7 +236,8 @@ async fn many_spokes_on_one_hub_reach_each_other() {
         }
     }
     // No dial failed for good, and one link remains for each pair.
-    let links = |s: &Site, dc: &str| status(s, dc).candidates.iter().filter(|c| !c.gateway.is_empty()).count();
+    let links =
+        |s: &TestDatacenter, dc: &str| status(s, dc).candidates.iter().filter(|c| !c.gateway.is_empty()).count();
     until("one link for each pair", || {
         spokes.iter().all(|s| names[1..].iter().filter(|n| **n != s.plan.config.datacenter).all(|n| links(s, n) == 1))
     })

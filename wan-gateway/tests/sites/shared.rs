@@ -22,19 +22,20 @@ fn member(name: &str, at: SocketAddr, advertised: SocketAddr) -> Member {
 /// the old address of the second gateway. It can learn the new one from the first gateway only.
 async fn one_that_moved_behind_the_address_of_another_is_reached(any: SocketAddr) {
     let federation = Federation::new(&["a", "b"]);
-    let gateway = |name: &str| federation.site("a").with(|c| (c.node_name, c.listen) = (name.to_owned(), Some(any)));
+    let gateway =
+        |name: &str| federation.datacenter("a").with(|c| (c.node_name, c.listen) = (name.to_owned(), Some(any)));
     let first = gateway("g1").start().await;
     let second = gateway("g2").start().await;
     let shared = first.addr();
-    let gossip = |second: &Site, advertised: SocketAddr| {
+    let gossip = |second: &TestDatacenter, advertised: SocketAddr| {
         let all = Arc::new(vec![member("g1", shared, shared), member("g2", second.addr(), advertised)]);
         first.members.send_replace(Arc::clone(&all));
         second.members.send_replace(all);
     };
     gossip(&second, second.addr());
-    let b = federation.site("b").outbound_only().dials(&[shared]).start().await;
+    let b = federation.datacenter("b").outbound_only().dials(&[shared]).start().await;
     let linked = |at: SocketAddr| {
-        let datacenters = b.gateway().sites();
+        let datacenters = b.gateway().statuses();
         let datacenters = datacenters.borrow();
         let mut links = datacenters.iter().flat_map(|datacenter| &datacenter.links);
         links.any(|l| l.gateway == "g2" && l.transport == "quic" && l.state == "up" && l.remote == at.to_string())
@@ -63,7 +64,7 @@ async fn a_gateway_that_moved_behind_a_shared_ipv6_address_is_reached() {
 /// The load balancer leads to a gateway that was killed, whose host reports the port closed. That says nothing of the other gateway.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_closed_port_is_not_taken_for_the_death_of_a_neighbour() {
-    let end = Instant::now() + SOON;
+    let end = Instant::now() + TEST_TIMEOUT;
     // QUIC ends links after six seconds of silence. If this machine stood still for as long, the states tell nothing: look again.
     loop {
         let (states, silent_for) = states_beside_a_closed_port().await;
@@ -77,17 +78,18 @@ async fn a_closed_port_is_not_taken_for_the_death_of_a_neighbour() {
 /// States of the QUIC links to a gateway a second after its neighbour at the same address was killed, and the time since then.
 async fn states_beside_a_closed_port() -> (Vec<String>, Duration) {
     let federation = Federation::new(&["a", "b"]);
-    let first = federation.site("a").with(|c| c.node_name = "g1".into()).start().await;
+    let first = federation.datacenter("a").with(|c| c.node_name = "g1".into()).start().await;
     let shared = first.addr();
-    let plan = federation.site("a").with(|c| (c.node_name, c.advertise) = ("g2".to_owned(), vec![shared.to_string()]));
+    let plan =
+        federation.datacenter("a").with(|c| (c.node_name, c.advertise) = ("g2".to_owned(), vec![shared.to_string()]));
     let second = plan.start().await;
     let members = Arc::new(vec![member("g1", shared, shared), member("g2", second.addr(), shared)]);
     first.members.send_replace(Arc::clone(&members));
     second.members.send_replace(members);
 
-    let b = federation.site("b").outbound_only().dials(&[shared]).start().await;
+    let b = federation.datacenter("b").outbound_only().dials(&[shared]).start().await;
     let states = |name: &str| -> Vec<String> {
-        let datacenters = b.gateway().sites();
+        let datacenters = b.gateway().statuses();
         let datacenters = datacenters.borrow();
         let links = datacenters.iter().flat_map(|datacenter| &datacenter.links);
         links.filter(|l| l.gateway == name && l.transport == "quic").map(|l| l.state.clone()).collect()
@@ -115,7 +117,7 @@ async fn gateways_are_reached_at_an_anycast_address() {
         let listen = SocketAddr::from((Ipv4Addr::UNSPECIFIED, port));
         let advertise = vec![shared.to_string()];
         let plan =
-            federation.site("a").with(|c| (c.node_name, c.listen, c.advertise) = (name, Some(listen), advertise));
+            federation.datacenter("a").with(|c| (c.node_name, c.listen, c.advertise) = (name, Some(listen), advertise));
         plan.start().await
     };
     let gateways = [start("g1", shared.port()).await, start("g2", 0).await];
@@ -128,9 +130,9 @@ async fn gateways_are_reached_at_an_anycast_address() {
         datacenter.members.send_replace(Arc::clone(&members));
     }
 
-    let b = federation.site("b").outbound_only().dials(&[shared]).start().await;
+    let b = federation.datacenter("b").outbound_only().dials(&[shared]).start().await;
     until("links to both by QUIC", || {
-        let datacenters = b.gateway().sites();
+        let datacenters = b.gateway().statuses();
         let datacenters = datacenters.borrow();
         let up = |name: &str| {
             let mut links = datacenters.iter().flat_map(|datacenter| &datacenter.links);
@@ -172,10 +174,11 @@ async fn each_is_reached_behind(program: &str, transport: &str, command: impl Fn
     let mut gateways = Vec::new();
     for name in ["g1", "g2", "g3"] {
         let advertise = vec![shared.to_string()];
-        gateways
-            .push(federation.site("a").with(|c| (c.node_name, c.advertise) = (name.into(), advertise)).start().await);
+        gateways.push(
+            federation.datacenter("a").with(|c| (c.node_name, c.advertise) = (name.into(), advertise)).start().await,
+        );
     }
-    let addresses: Vec<SocketAddr> = gateways.iter().map(Site::addr).collect();
+    let addresses: Vec<SocketAddr> = gateways.iter().map(TestDatacenter::addr).collect();
     let members =
         gateways.iter().map(|datacenter| member(&datacenter.plan.config.node_name, datacenter.addr(), shared));
     let members = Arc::new(members.collect::<Vec<_>>());
@@ -188,10 +191,10 @@ async fn each_is_reached_behind(program: &str, transport: &str, command: impl Fn
     command.stdin(Stdio::null()).stdout(out.try_clone().unwrap()).stderr(out);
     let _running = Balancer(command.spawn().unwrap());
 
-    let b = federation.site("b").outbound_only().dials(&[shared]).start().await;
+    let b = federation.datacenter("b").outbound_only().dials(&[shared]).start().await;
     let text = || std::fs::read_to_string(&log).unwrap_or_default();
     until("links to all three", || {
-        let datacenters = b.gateway().sites();
+        let datacenters = b.gateway().statuses();
         let datacenters = datacenters.borrow();
         let links = datacenters
             .iter()
@@ -202,7 +205,7 @@ async fn each_is_reached_behind(program: &str, transport: &str, command: impl Fn
         linked.len() == 3
     })
     .await;
-    assert_eq!(ask(&b.channel(), GET, "a", "x").await.unwrap().0, "a");
+    assert_eq!(send_request(&b.channel(), GET, "a", "x").await.unwrap().0, "a");
 }
 
 /// Path of a system program. If it is missing, the test fails and says how to install it.

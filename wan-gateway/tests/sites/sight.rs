@@ -7,20 +7,20 @@ use causeway_gateway_testkit::load::through;
 use causeway_gateway_testkit::support::*;
 use causeway_proto::federation::v1::{LinkStatus, LinkTraffic};
 
-fn links(dc: &Site, datacenter: &str) -> Vec<LinkStatus> {
-    let datacenters = dc.gateway().sites();
+fn links(dc: &TestDatacenter, datacenter: &str) -> Vec<LinkStatus> {
+    let datacenters = dc.gateway().statuses();
     let datacenters = datacenters.borrow();
-    let of = datacenters.iter().find(|s| s.site.as_ref().is_some_and(|s| s.datacenter == datacenter));
+    let of = datacenters.iter().find(|s| s.record.as_ref().is_some_and(|s| s.datacenter == datacenter));
     of.map_or_else(Vec::new, |s| s.links.clone())
 }
 
 /// The link that carries calls.
-fn chosen(dc: &Site, datacenter: &str) -> Option<LinkStatus> {
+fn chosen(dc: &TestDatacenter, datacenter: &str) -> Option<LinkStatus> {
     links(dc, datacenter).into_iter().find(|l| l.chosen)
 }
 
-async fn chosen_is(dc: &Site, datacenter: &str, what: &str, so: impl Fn(&LinkStatus) -> bool) -> LinkStatus {
-    let end = Instant::now() + SOON;
+async fn chosen_is(dc: &TestDatacenter, datacenter: &str, what: &str, so: impl Fn(&LinkStatus) -> bool) -> LinkStatus {
+    let end = Instant::now() + TEST_TIMEOUT;
     while Instant::now() < end {
         if let Some(link) = chosen(dc, datacenter).filter(|l| so(l)) {
             return link;
@@ -60,7 +60,7 @@ async fn a_link_tells_its_transport_and_a_fallback_its_reason() {
     let theirs = chosen_is(&two, "dc1", "up", |_| true).await;
     assert!(!theirs.dialled && theirs.reason == "the other gateway dialled it by quic", "{theirs:?}");
     for _ in 0..10 {
-        ask(&one.channel(), GET, "dc2", vec![7; 1000]).await.unwrap();
+        send_request(&one.channel(), GET, "dc2", vec![7; 1000]).await.unwrap();
     }
     let after = chosen_is(&one, "dc2", "10 kB of calls, both ways", |l| {
         let (sent, received) = bytes(l.rpc);
@@ -126,8 +126,8 @@ async fn connections_are_traced_on_demand() {
     let here = federation.dir.0.join("here");
     let there = federation.dir.0.join("there");
     let from_start = there.clone();
-    let two = federation.site("dc2").with(|c| c.qlog_dir = Some(from_start)).start().await;
-    let one = federation.site("dc1").outbound_only().dials(&[two.addr()]).start().await;
+    let two = federation.datacenter("dc2").with(|c| c.qlog_dir = Some(from_start)).start().await;
+    let one = federation.datacenter("dc1").outbound_only().dials(&[two.addr()]).start().await;
     one.linked("dc2").await;
 
     let old = chosen_is(&one, "dc2", "up", |l| l.transport == "quic").await;
@@ -137,7 +137,7 @@ async fn connections_are_traced_on_demand() {
     // Enabled on a live link: the link is replaced, and calls continue.
     one.gateway().set_qlog(Some(here.clone()));
     chosen_is(&one, "dc2", "another link", |l| l.transport == "quic" && l.id != old.id).await;
-    ask(&one.channel(), GET, "dc2", "x").await.unwrap();
+    send_request(&one.channel(), GET, "dc2", "x").await.unwrap();
     until("a trace of what was dialled", || traces(&here).1 > 2000).await;
     one.gateway().set_qlog(None);
 

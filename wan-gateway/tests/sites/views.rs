@@ -6,10 +6,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use causeway_gateway::{Dependencies, Gateway};
-use causeway_gateway_testkit::support::{Federation, Plan, SOON, StallMonitor, until};
-use causeway_gateway_testkit::wan::{Wan, Way};
+use causeway_gateway_testkit::support::{Federation, Plan, StallMonitor, TEST_TIMEOUT, until};
+use causeway_gateway_testkit::wan::{Direction, Wan};
 use causeway_proto::channel::Channel;
-use causeway_proto::federation::v1::SiteState;
+use causeway_proto::federation::v1::GatewayState;
 use causeway_proto::member::Members;
 use causeway_proto::meta::Meta;
 use causeway_proto::rejection::Reason;
@@ -90,25 +90,27 @@ async fn pair(padding: usize) -> Pair {
         Gateway::start(plan.config, world, CancellationToken::new()).await.unwrap()
     };
     let nowhere = vec!["127.0.0.1:1".into()];
-    let far = federation.site("dc2").with(|c| c.advertise = nowhere);
+    let far = federation.datacenter("dc2").with(|c| c.advertise = nowhere);
     let far = start(far, Channel::new(ViewsServer::new(names.clone()))).await;
     let wan = Wan::to(far.local_addr()).await;
     // With a standby link, a silent view would move there and be counted twice.
     wan.block_tcp(true);
-    let plan = federation.site("dc1").outbound_only().dials(&[wan.addr]);
+    let plan = federation.datacenter("dc1").outbound_only().dials(&[wan.addr]);
     let near = start(plan, Channel::closed(Status::unimplemented("nobody asks dc1"))).await;
     let pair = Pair { _federation: federation, near, far: Some(far), names, wan };
-    pair.state(SiteState::Linked).await;
+    pair.state(GatewayState::Linked).await;
     pair
 }
 
 impl Pair {
-    async fn state(&self, expected: SiteState) {
-        let mut datacenters = self.near.sites();
-        let of = |datacenters: &Arc<Vec<causeway_proto::federation::v1::SiteStatus>>| {
-            datacenters.iter().any(|s| s.site.as_ref().is_some_and(|s| s.datacenter == "dc2") && s.state() == expected)
+    async fn state(&self, expected: GatewayState) {
+        let mut datacenters = self.near.statuses();
+        let of = |datacenters: &Arc<Vec<causeway_proto::federation::v1::GatewayStatus>>| {
+            datacenters
+                .iter()
+                .any(|s| s.record.as_ref().is_some_and(|s| s.datacenter == "dc2") && s.state() == expected)
         };
-        tokio::time::timeout(SOON, datacenters.wait_for(of)).await.expect("the state of dc2").unwrap();
+        tokio::time::timeout(TEST_TIMEOUT, datacenters.wait_for(of)).await.expect("the state of dc2").unwrap();
     }
 
     async fn subscribe(&self, key: &str, token: Option<&str>) -> Result<View, Status> {
@@ -133,7 +135,7 @@ struct View {
 
 impl View {
     async fn read(&mut self) -> Result<(), Status> {
-        let event = tokio::time::timeout(SOON, self.stream.message()).await.expect("an event or an end")?;
+        let event = tokio::time::timeout(TEST_TIMEOUT, self.stream.message()).await.expect("an event or an end")?;
         let event = event.expect("a view has no end without a status");
         if event.reset {
             self.seen.clear();
@@ -182,7 +184,7 @@ async fn twenty_subscribers_cost_one_stream() {
     // All subscribers get the refusal in the other datacenter's words, and it is not cached.
     for _ in 0..2 {
         let refused = pair.subscribe("forbidden", None).await.err().unwrap();
-        assert_eq!((Reason::of(&refused), refused.message()), (Reason::Denied, "not for you"));
+        assert_eq!((Reason::from_status(&refused), refused.message()), (Reason::Denied, "not for you"));
     }
     drop((other, token));
     until("one stream", || pair.names.open.load(Ordering::SeqCst) == 1).await;
@@ -228,14 +230,14 @@ async fn a_view_moves_before_its_gateway_stops() {
         Gateway::start(plan.config, world, CancellationToken::new()).await.unwrap()
     };
 
-    let far = |name: &'static str| federation.site("dc2").with(move |c| c.node_name = name.to_owned());
+    let far = |name: &'static str| federation.datacenter("dc2").with(move |c| c.node_name = name.to_owned());
     let channel = || Channel::new(ViewsServer::new(names.clone()));
     let one = start(far("one"), channel()).await;
-    let near = federation.site("dc1").dials(&[one.local_addr()]);
+    let near = federation.datacenter("dc1").dials(&[one.local_addr()]);
     let near = start(near, Channel::closed(Status::unimplemented("nobody asks dc1"))).await;
     let gateways = || {
-        let datacenters = near.sites().borrow().clone();
-        let dc = datacenters.iter().find(|s| s.site.as_ref().is_some_and(|s| s.datacenter == "dc2")).cloned();
+        let datacenters = near.statuses().borrow().clone();
+        let dc = datacenters.iter().find(|s| s.record.as_ref().is_some_and(|s| s.datacenter == "dc2")).cloned();
         let up = dc.unwrap_or_default().links.into_iter().filter(|l| l.state == "up");
         up.map(|l| l.gateway).collect::<BTreeSet<String>>()
     };
@@ -281,18 +283,18 @@ async fn a_dead_link_ends_views_and_refuses_new_ones() {
                 break status;
             }
         };
-        assert!(matches!(Reason::of(&ended), Reason::Unreachable | Reason::Draining), "{ended:?}");
+        assert!(matches!(Reason::from_status(&ended), Reason::Unreachable | Reason::Draining), "{ended:?}");
     }
-    pair.state(SiteState::Unreachable).await;
+    pair.state(GatewayState::Unreachable).await;
 
     let refused = pair.subscribe("", None).await.err().unwrap();
-    assert_eq!(Reason::of(&refused), Reason::Unreachable);
+    assert_eq!(Reason::from_status(&refused), Reason::Unreachable);
     let text = refused.message();
     assert!(text.starts_with("Remote DC has no server currently reachable: no link to dc2 for "), "{text}");
 
     // A new agent accepts stale data, and learns how old it is.
     let ask = SubscribeRequest { kind: TopicKind::ServiceNames.into(), key: String::new() };
-    let meta = Meta { datacenter: Some("dc2".into()), last_known: Some(SOON), ..Meta::default() };
+    let meta = Meta { datacenter: Some("dc2".into()), last_known: Some(TEST_TIMEOUT), ..Meta::default() };
     let answer = ViewsClient::new(pair.near.channel()).subscribe(meta.request(ask)).await.unwrap();
     let age = Meta::read(answer.metadata().as_ref()).last_known;
     assert!(age.is_some_and(|age| !age.is_zero()), "{age:?}");
@@ -309,8 +311,8 @@ async fn a_change_takes_one_way_and_no_more() {
     let pair = pair(0).await;
     let mut view = pair.subscribe("", None).await.unwrap();
     view.until(3).await;
-    pair.wan.hush(Some(Way::Out));
+    pair.wan.block_direction(Some(Direction::Out));
     let now = pair.grow(1);
     view.until(now).await;
-    pair.wan.hush(None);
+    pair.wan.block_direction(None);
 }

@@ -9,7 +9,7 @@ use causeway_gateway_testkit::load::*;
 use causeway_gateway_testkit::support::*;
 use causeway_gateway_testkit::wan::Wan;
 use causeway_proto::channel::Channel;
-use causeway_proto::meta::{CALL, GRPC_TIMEOUT, IdempotencyKey};
+use causeway_proto::meta::{GRPC_TIMEOUT, IDEMPOTENCY_KEY, IdempotencyKey};
 use causeway_proto::rejection::Reason;
 use http::HeaderValue;
 use rand::rngs::StdRng;
@@ -82,7 +82,7 @@ impl Writers {
         for word in &done {
             assert!(once.contains(word), "{word} was acknowledged and is not there");
         }
-        assert!(failed.is_empty() || longest_stall(self.since) > STILL, "{failed:#?}");
+        assert!(failed.is_empty() || longest_stall(self.since) > MAX_HARMLESS_STALL, "{failed:#?}");
         assert!(arrivals > effects.len(), "no write came twice, so that nothing was tried");
     }
 }
@@ -136,7 +136,7 @@ async fn one_of_two_gateways_killed() {
     let mut far = Vec::new();
     for name in ["a", "b"] {
         let mut plan = federation
-            .site("dc2")
+            .datacenter("dc2")
             .with(|c| c.node_name = name.into())
             .with(|c| c.advertise = vec!["127.0.0.1:1".into()]);
         plan.toy = Some(Arc::clone(&toy));
@@ -146,7 +146,7 @@ async fn one_of_two_gateways_killed() {
         far.push((dc, wan));
     }
 
-    let one = federation.site("dc1").outbound_only().dials(&[far[0].1.addr, far[1].1.addr]).start().await;
+    let one = federation.datacenter("dc1").outbound_only().dials(&[far[0].1.addr, far[1].1.addr]).start().await;
     one.linked("dc2").await;
     for (dc, _) in &far {
         standby(&one, dc).await;
@@ -155,7 +155,7 @@ async fn one_of_two_gateways_killed() {
     until("writes", || toy.arrivals.load(Ordering::SeqCst) > 50).await;
 
     let chosen = {
-        let datacenters = one.gateway().sites();
+        let datacenters = one.gateway().statuses();
         let datacenters = datacenters.borrow();
         let links = datacenters.iter().flat_map(|s| &s.links);
         links.into_iter().find(|l| l.chosen).map(|l| l.gateway.clone()).unwrap()
@@ -172,15 +172,15 @@ async fn one_of_two_gateways_killed() {
 async fn a_write_keeps_the_name_that_it_has_and_ages() {
     let (_federation, _wan, one, two) = pair().await;
     let mut named = request(APPLY, "dc2", "x");
-    named.headers_mut().insert(CALL, IdempotencyKey::new(7).aged(Duration::from_secs(3)).value());
+    named.headers_mut().insert(IDEMPOTENCY_KEY, IdempotencyKey::new(7).aged(Duration::from_secs(3)).header_value());
     let started = Instant::now();
     read(one.channel().call(named).await.unwrap()).await.unwrap();
-    let call = IdempotencyKey::of(&two.toy.last_headers.lock().unwrap()).unwrap();
+    let call = IdempotencyKey::from_headers(&two.toy.last_headers.lock().unwrap()).unwrap();
     let ages = Duration::from_secs(3)..Duration::from_secs(4) + started.elapsed();
     assert!(call.id == 7 && ages.contains(&call.age), "{call:?}");
     // Reads have no idempotency key.
-    ask(&one.channel(), GET, "dc2", "x").await.unwrap();
-    assert_eq!(IdempotencyKey::of(&two.toy.last_headers.lock().unwrap()), None);
+    send_request(&one.channel(), GET, "dc2", "x").await.unwrap();
+    assert_eq!(IdempotencyKey::from_headers(&two.toy.last_headers.lock().unwrap()), None);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -196,6 +196,6 @@ async fn a_write_that_may_have_happened_says_so() {
     until("it arrives", || two.toy.arrivals.load(Ordering::SeqCst) > 0).await;
     wan.blackout(true);
     let (reason, text) = asked.await.unwrap().unwrap_err();
-    assert_eq!(reason, Reason::Doubtful);
+    assert_eq!(reason, Reason::OutcomeUnknown);
     assert!(text.ends_with("the write may or may not have happened"), "{text}");
 }

@@ -262,7 +262,7 @@ impl Connector {
 
     async fn connect(&self) -> Outcome {
         if let Some(tls) = self.target.tls.as_ref().filter(|tls| tls.presents_certificate) {
-            let until = tls.material.awaits_certificate_until(Instant::now());
+            let until = tls.material.first_certificate_deadline(Instant::now());
             // On a timeout connect without one: the peer may not require it.
             let _ = tokio::time::timeout_at(until.into(), tls.material.first_certificate()).await;
         }
@@ -290,7 +290,8 @@ impl Connector {
                 let stream = stream.map_err(|e| {
                     TransportError::unsent(self.target.error_message("connecting with TLS to", &e, handshake_hint(&e)))
                 })?;
-                let revoked = tls.material.revoked(stream.get_ref().1.peer_certificates().unwrap_or_default());
+                let revoked =
+                    tls.material.wait_until_revoked(stream.get_ref().1.peer_certificates().unwrap_or_default());
                 let cut = async move {
                     revoked.await;
                     let _ = socket.shutdown(Shutdown::Both);

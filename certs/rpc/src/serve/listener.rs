@@ -84,7 +84,7 @@ pub async fn serve(
     let _ends_all = kill.clone().drop_guard();
     let shared = Arc::new(Shared {
         tls: tls.map(|tls| {
-            let config = tls_config::rpc_server_by(&tls.material, &tls.verify_incoming, tls.signing.is_some());
+            let config = tls_config::rpc_server_with(&tls.material, &tls.verify_incoming, tls.signing.is_some());
             (TlsAcceptor::from(config), tls)
         }),
         channel,
@@ -106,7 +106,7 @@ pub async fn serve(
         match accepted {
             Ok((stream, addr)) => match admit(&counts, addr.ip(), &shared.limits) {
                 Some(slot) => spawn_connection(shared.clone(), stream, addr, slot),
-                None if counts.taken() >= shared.limits.max_connections => {
+                None if counts.total() >= shared.limits.max_connections => {
                     dropped_at_limit("rpc", OPEN_FILES, Some(addr.ip()))
                 }
                 None => dropped_at_limit("rpc", "limits.rpc_max_conns_per_client", Some(addr.ip())),
@@ -245,7 +245,7 @@ impl Shared {
     /// Completes when the peer's certificate is revoked.
     fn revoked(&self, stream: &TlsStream<TcpStream>) -> impl Future<Output = ()> + Send + use<> {
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
-        let revoked = self.tls.as_ref().map(|(_, tls)| tls.material.revoked(chain));
+        let revoked = self.tls.as_ref().map(|(_, tls)| tls.material.wait_until_revoked(chain));
         async move {
             match revoked {
                 Some(revoked) => revoked.await,

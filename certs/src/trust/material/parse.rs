@@ -17,7 +17,7 @@ use x509_parser::time::ASN1Time;
 use super::pinned::Pinned;
 use crate::error::LoadError;
 use crate::trust::revocation::RevokedCertificates;
-use crate::verify::{self, TOLERANCE};
+use crate::verify::{self, CLOCK_SKEW_TOLERANCE};
 
 /// Contents of the files, with their paths for error messages.
 pub(super) struct FileContents {
@@ -300,7 +300,7 @@ fn check_time(
     now: SystemTime,
 ) -> Result<(), LoadError> {
     let parsed = x509(path, der)?;
-    if now > to + TOLERANCE {
+    if now > to + CLOCK_SKEW_TOLERANCE {
         let what = if parsed.is_ca() { "ca" } else { "cert" };
         return Err(LoadError(format!(
             "{}: the certificate ({}) expired on {}: issue a new one with `causeway tls {what} create`",
@@ -310,7 +310,7 @@ fn check_time(
         )));
     }
 
-    if now + TOLERANCE < from {
+    if now + CLOCK_SKEW_TOLERANCE < from {
         return Err(LoadError(format!(
             "{}: the certificate ({}) is not valid before {}: look at this machine's clock",
             path.display(),
@@ -399,10 +399,13 @@ mod tests {
             let raw =
                 FileContents { ca: ca(), cert: Some(("cert.pem".into(), cert)), key: Some(("key.pem".into(), key)) };
             let current = parse(&raw, "consul", true, now).unwrap();
-            assert_eq!(current.authorities_end, authority.ends().unwrap());
+            assert_eq!(current.authorities_end, authority.not_after().unwrap());
         }
         let without = parse(&FileContents { ca: ca(), cert: None, key: None }, "consul", true, now).unwrap();
-        assert_eq!((without.authorities_end, without.not_after), (both[1].ends().unwrap(), both[1].ends().unwrap()));
+        assert_eq!(
+            (without.authorities_end, without.not_after),
+            (both[1].not_after().unwrap(), both[1].not_after().unwrap())
+        );
     }
 
     /// The CA file has the root and revocation lists; the issuing intermediate comes with our certificate.

@@ -172,7 +172,7 @@ pub fn check(value: &Value, refused_status: &str) -> Result<CheckDefinition, Dec
 
     let tls_skip_verify = f.flag("TLSSkipVerify")?;
     let tls_server_name = f.text("TLSServerName")?;
-    let tls = |on| CheckTls { on, skip_verify: tls_skip_verify, server_name: tls_server_name.clone() };
+    let tls = |on| CheckTls { enabled: on, skip_verify: tls_skip_verify, server_name: tls_server_name.clone() };
 
     let kind = if !args.is_empty() && !container.is_empty() {
         CheckKind::Docker { container, shell: f.text("Shell")?, script: ScriptCheck::Args(args) }

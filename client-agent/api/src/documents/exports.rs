@@ -123,7 +123,7 @@ pub struct TunnelHost {
 impl From<&ExportRule> for Export {
     fn from(rule: &ExportRule) -> Self {
         Self {
-            to: rule.site.clone(),
+            to: rule.datacenter.clone(),
             services: rule.services.clone(),
             kv: rule.kv.iter().map(|prefix| if prefix.is_empty() { "*" } else { prefix.as_str() }.to_owned()).collect(),
             sessions: rule.sessions,

@@ -28,8 +28,7 @@ impl Progress {
     }
 
     /// Processes a response and returns the result for the handler if it changed. The first result always counts as changed.
-    // rename-later: on_response
-    pub fn answered(&mut self, watch: &Watch, index: u64, mut data: Value) -> Option<Value> {
+    pub fn on_response(&mut self, watch: &Watch, index: u64, mut data: Value) -> Option<Value> {
         self.failures = 0;
         if self.index == Some(index) {
             return None;
@@ -61,8 +60,7 @@ impl Progress {
     }
 
     /// Processes a failure and returns the backoff. The next request does not block.
-    // rename-later: on_failure
-    pub fn failed(&mut self) -> Duration {
+    pub fn on_failure(&mut self) -> Duration {
         self.failures = self.failures.saturating_add(1);
         self.index = self.index.map(|_| 0);
         FIRST_BACKOFF.saturating_mul(self.failures.saturating_mul(self.failures)).min(MAX_BACKOFF)
@@ -92,12 +90,12 @@ mod tests {
             (9, json!({"Value":"x"}), false),
             (10, Value::Null, true),
         ] {
-            assert_eq!(progress.answered(&watch, index, data.clone()), new.then_some(data), "{index}");
+            assert_eq!(progress.on_response(&watch, index, data.clone()), new.then_some(data), "{index}");
             assert_eq!(progress.index(), index);
         }
-        assert_eq!(progress.answered(&watch, 3, json!(1)), Some(json!(1)));
+        assert_eq!(progress.on_response(&watch, 3, json!(1)), Some(json!(1)));
         assert_eq!(progress.index(), 0, "an index that goes back is asked for in full");
-        assert_eq!(progress.answered(&watch, 3, json!(1)), None);
+        assert_eq!(progress.on_response(&watch, 3, json!(1)), None);
     }
 
     #[test]
@@ -105,24 +103,28 @@ mod tests {
         let watch = watch(&json!({"type":"event"}));
         let mut progress = Progress::default();
         let list = |ids: &[&str]| Value::Array(ids.iter().map(|id| json!({"ID":id})).collect());
-        assert_eq!(progress.answered(&watch, 1, list(&[])), Some(list(&[])));
-        assert_eq!(progress.answered(&watch, 90, list(&["a"])), Some(list(&["a"])));
-        assert_eq!(progress.answered(&watch, 70, list(&["a", "b", "c"])), Some(list(&["b", "c"])));
+        assert_eq!(progress.on_response(&watch, 1, list(&[])), Some(list(&[])));
+        assert_eq!(progress.on_response(&watch, 90, list(&["a"])), Some(list(&["a"])));
+        assert_eq!(progress.on_response(&watch, 70, list(&["a", "b", "c"])), Some(list(&["b", "c"])));
         assert_eq!(progress.index(), 70, "an event's index has no order");
-        assert_eq!(progress.answered(&watch, 70, list(&["a", "b", "c"])), None);
-        assert_eq!(progress.answered(&watch, 80, list(&["x", "y"])), Some(list(&["x", "y"])), "so many that c is gone");
+        assert_eq!(progress.on_response(&watch, 70, list(&["a", "b", "c"])), None);
+        assert_eq!(
+            progress.on_response(&watch, 80, list(&["x", "y"])),
+            Some(list(&["x", "y"])),
+            "so many that c is gone"
+        );
     }
 
     #[test]
     fn backoff_grows_with_failures() {
         let mut progress = Progress::default();
-        let waits: Vec<u64> = (0..7).map(|_| progress.failed().as_secs()).collect();
+        let waits: Vec<u64> = (0..7).map(|_| progress.on_failure().as_secs()).collect();
         assert_eq!(waits, [5, 20, 45, 80, 125, 180, 180]);
         let watch = watch(&json!({"type":"nodes"}));
-        assert_eq!(progress.answered(&watch, 4, json!([])), Some(json!([])));
-        assert_eq!(progress.failed(), FIRST_BACKOFF);
+        assert_eq!(progress.on_response(&watch, 4, json!([])), Some(json!([])));
+        assert_eq!(progress.on_failure(), FIRST_BACKOFF);
         assert_eq!(
-            (progress.index(), progress.answered(&watch, 4, json!([]))),
+            (progress.index(), progress.on_response(&watch, 4, json!([]))),
             (0, None),
             "the same is not handed on again"
         );

@@ -82,7 +82,7 @@ fn stage(change: impl FnOnce(&mut Config)) -> Stage {
         ..Config::default()
     };
     change(&mut config);
-    let sources = Sources { views, failover: None, reach: None, material: Some(material.clone()) };
+    let sources = Sources { views, failover: None, tunnel: None, material: Some(material.clone()) };
     let dns = Dns::start(config, sources, stop).unwrap();
     Stage { dns, material, dir, roots }
 }

@@ -109,7 +109,7 @@ impl Setup {
     /// Virtual address of a service or node of another datacenter, if there is one. Only for clients on this machine.
     fn virtual_address(&self, context: &QueryContext, dc: &str, kind: Kind, name: &str) -> Option<Ipv4Addr> {
         let tunnel = self.tunnel.as_ref().filter(|_| context.local && dc != self.config.datacenter)?;
-        match tunnel.look(dc, kind, name)? {
+        match tunnel.cached_addressing(dc, kind, name)? {
             Addressing::Virtual(address) => Some(address),
             Addressing::Direct => None,
         }
@@ -297,7 +297,7 @@ pub struct ServiceLookup<'a> {
 impl ServiceLookup<'_> {
     /// The port that the tag names, if any.
     fn named_port(&self, service: &Service) -> Option<i32> {
-        service_ports::of_tag(service, self.tag?)
+        service_ports::port_for_tag(service, self.tag?)
     }
 
     fn port(&self, service: &Service) -> i32 {
@@ -563,7 +563,7 @@ fn status(instance: &ServiceHealth) -> Status {
 }
 
 fn has_tag(instance: &ServiceHealth, tag: &str) -> bool {
-    instance.service.as_ref().is_some_and(|service| service_ports::answers_to(service, tag))
+    instance.service.as_ref().is_some_and(|service| service_ports::matches_tag(service, tag))
 }
 
 fn weight(weights: Option<&causeway_proto::catalog::Weights>, status: Status) -> u16 {

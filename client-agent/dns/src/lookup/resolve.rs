@@ -43,7 +43,7 @@ impl Source {
     /// Whether the reply is still valid.
     pub fn is_current(&self) -> bool {
         self.view_version.version() == self.version
-            && self.guard.as_ref().is_none_or(Guard::holds)
+            && self.guard.as_ref().is_none_or(Guard::is_valid)
             && self.addressing.as_ref().is_none_or(|(addressing, version)| addressing.version() == *version)
     }
 
@@ -153,9 +153,9 @@ fn failover_query<'a>(setup: &Setup, name: &'a str, tags: &'a [String], dc: Opti
 /// The service, with the datacenter to ask.
 fn lookup<'a>(setup: &'a Setup, question: &'a Question, selection: Option<&'a Selection>) -> Option<ServiceLookup<'a>> {
     let Question::Service { name, tag, dc: named } = question else { return None };
-    let selected = selection.and_then(|selection| selection.site.as_deref());
+    let selected = selection.and_then(|selection| selection.datacenter.as_deref());
     let named = named.as_deref().filter(|_| selection.is_none());
-    let reports_datacenter = selection.is_some_and(|selection| selection.turn.is_some());
+    let reports_datacenter = selection.is_some_and(|selection| selection.change_count.is_some());
     Some(ServiceLookup { name, tag: tag.as_deref(), dc: dc(setup, selected.or(named)), reports_datacenter })
 }
 
@@ -280,13 +280,13 @@ fn cached_step(
                 failover.and_then(|f| Some((f, failover_query(setup, name, tag.as_slice(), in_dc.as_deref())?)));
             let selection = match request {
                 None => None,
-                Some((failover, request)) => Some(failover.look(request, now)?),
+                Some((failover, request)) => Some(failover.cached_selection(request, now)?),
             };
             let of = lookup(setup, &question, selection.as_ref())?;
-            let found = in_memory(views.look_service(of.dc, name))?;
+            let found = in_memory(views.cached_service(of.dc, name))?;
             let tunnel = tunnel_to(setup, context, of.dc, &found, has_instances);
             let addressing = addressing_version(tunnel);
-            if tunnel.is_some_and(|tunnel| tunnel.look(of.dc, Kind::Service, name).is_none()) {
+            if tunnel.is_some_and(|tunnel| tunnel.cached_addressing(of.dc, Kind::Service, name).is_none()) {
                 return None;
             }
             let mut ready = service(setup, context, of, found, now, first, rng);
@@ -301,10 +301,10 @@ fn cached_step(
         }
         Question::Node { name, dc: in_dc } => {
             let dc = dc(setup, in_dc.as_deref());
-            let found = in_memory(views.look_node(dc, name))?;
+            let found = in_memory(views.cached_node(dc, name))?;
             let tunnel = tunnel_to(setup, context, dc, &found, node_exists);
             let addressing = addressing_version(tunnel);
-            if tunnel.is_some_and(|tunnel| tunnel.look(dc, Kind::Node, name).is_none()) {
+            if tunnel.is_some_and(|tunnel| tunnel.cached_addressing(dc, Kind::Node, name).is_none()) {
                 return None;
             }
             let mut ready = node(setup, context, dc, found, now);
@@ -312,7 +312,7 @@ fn cached_step(
             ready
         }
         Question::Soa | Question::Ns => {
-            let servers = in_memory(views.look_service(&setup.config.datacenter, SERVERS_SERVICE))?;
+            let servers = in_memory(views.cached_service(&setup.config.datacenter, SERVERS_SERVICE))?;
             zone(setup, context, &question, servers, now, rng)
         }
         _ => return None,

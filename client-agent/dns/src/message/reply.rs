@@ -203,8 +203,9 @@ impl Reply {
         style: Style,
         max_bytes: usize,
     ) -> Result<Vec<u8>, ProtoError> {
-        let write =
-            |answers, text, truncated| self.write(header, query, style, max_bytes, Part { answers, text, truncated });
+        let write = |answers, text, truncated| {
+            self.write(header, query, style, max_bytes, Sections { answers, text, truncated })
+        };
         let mut written = match write(self.answers.len(), true, self.truncated)? {
             Ok(whole) => return Ok(whole),
             Err(written) => written,
@@ -223,7 +224,7 @@ impl Reply {
                 let Self { authoritative, authentic, indivisible, by_client, .. } = *self;
                 let bare = Self { authoritative, authentic, indivisible, by_client, ..Self::empty(self.code) };
                 let written =
-                    bare.write(header, query, style, max_bytes, Part { answers: 0, text: false, truncated: true })?;
+                    bare.write(header, query, style, max_bytes, Sections { answers: 0, text: false, truncated: true })?;
                 written.map_err(|_| ProtoError::Message("the question alone does not fit"))?
             }
         };
@@ -254,7 +255,7 @@ impl Reply {
         query: Option<&Query>,
         style: Style,
         max_bytes: usize,
-        part: Part,
+        part: Sections,
     ) -> Result<Result<Vec<u8>, usize>, ProtoError> {
         let edns = self.edns(header).map(|mut edns| {
             edns.set_rcode_high(self.code.high());
@@ -290,7 +291,7 @@ impl Reply {
 }
 
 #[derive(Clone, Copy)]
-struct Part {
+struct Sections {
     answers: usize,
     text: bool,
     truncated: bool,

@@ -167,7 +167,7 @@ mod tests {
         let now = Instant::now();
         let key = &b"key"[..];
         let view_version = Arc::new(ViewVersion::new(now));
-        view_version.hear(now);
+        view_version.record_event(now);
         let mut cache = AnswerCache::default();
         let mut answer = Vec::new();
         let source = Source { view_version, version: 0, orders: 1, guard: None, addressing: None };

@@ -95,12 +95,12 @@ impl Shared {
     pub async fn resolve(&self, setup: &Setup, context: &QueryContext, deadline: Instant) -> Reply {
         let random = self.clock.random;
         let began = (self.clock.now)();
-        let trace = Trace::begin((u128::from(random()) << 64) | u128::from(random()), random());
+        let trace = Trace::new((u128::from(random()) << 64) | u128::from(random()), random());
         let id = trace.id();
         let own = trace.span();
         let span = tracing::debug_span!("dns", trace = %id, span = %own, name = %context.owner, kind = %context.qtype);
 
-        let views = self.views.under(trace);
+        let views = self.views.with_trace(trace);
         let tcp = context.udp.is_none();
         let work = resolve::resolve(setup, &views, self.failover.as_ref(), context, tcp, deadline, self.clock.now)
             .instrument(span.clone());

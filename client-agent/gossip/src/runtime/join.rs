@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{Command, Gossip, Link, tcp};
 use crate::JoinError;
-use crate::retry_join::{JoinSchedule, LONGEST_PAUSE, MIN_RETRY_DELAY};
+use crate::retry_join::{JoinSchedule, MAX_RETRY_DELAY, MIN_RETRY_DELAY};
 
 /// Number of addresses tried concurrently.
 const MAX_CONCURRENT: usize = 8;
@@ -150,7 +150,7 @@ pub(super) async fn rejoin(link: &Link, peers: Vec<(SocketAddr, String)>) {
                 tracing::info!("rejoined the saved members");
                 return;
             }
-            tokio::time::sleep(backoff::pause(MIN_RETRY_DELAY, LONGEST_PAUSE, failures, rand::random())).await;
+            tokio::time::sleep(backoff::delay(MIN_RETRY_DELAY, MAX_RETRY_DELAY, failures, rand::random())).await;
         }
         tracing::warn!("cannot rejoin: no saved member answered");
     };
@@ -217,7 +217,7 @@ impl JoinOutcome {
         for (addr, advertised) in &self.answers {
             schedule.answered(*addr, *advertised);
         }
-        schedule.pause(has_joined, &link.members.borrow(), rand::random())
+        schedule.next_delay(has_joined, &link.members.borrow(), rand::random())
     }
 }
 

@@ -331,7 +331,7 @@ impl Keyrings for Gossip {
 
     async fn rotate(&self, request: Request<RotateRequest>) -> Result<Response<OperateReply>, Status> {
         let (metadata, _, request) = request.into_parts();
-        let call = Meta::read(&metadata.into_headers()).call.map(|call| call.id);
+        let call = Meta::read(&metadata.into_headers()).idempotency_key.map(|call| call.id);
         // One at a time. A retried call gets the result of the first one.
         let mut last = self.link().rotated.lock().await;
         if let Some((id, report)) = &*last

@@ -518,7 +518,7 @@ async fn a_call_that_comes_twice_rotates_once() {
 
     let gossip = &nodes[0].gossip;
     let rotate = |id: u128| {
-        let meta = Meta { call: Some(IdempotencyKey::new(id)), ..Meta::default() };
+        let meta = Meta { idempotency_key: Some(IdempotencyKey::new(id)), ..Meta::default() };
         async move { gossip.rotate(meta.request(RotateRequest { relay_factor: 0 })).await.unwrap().into_inner() }
     };
     let (first, second) = tokio::join!(rotate(1), rotate(1));

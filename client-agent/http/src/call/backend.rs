@@ -18,7 +18,7 @@ use causeway_proto::access::Tokens;
 use causeway_proto::catalog::ServiceHealth;
 use causeway_proto::channel::Channel;
 use causeway_proto::coordinate::Coordinate;
-use causeway_proto::federation::SitesReply;
+use causeway_proto::federation::DirectoryReply;
 use causeway_proto::in_process::InProcess;
 use causeway_proto::member::Members;
 use causeway_proto::rejection::Reason;
@@ -204,7 +204,7 @@ pub struct Finding {
 /// The gateway of this process.
 pub trait FederationBackend: Send + Sync + 'static {
     /// All known datacenters, the local one first. Must not block.
-    fn sites(&self) -> SitesReply;
+    fn list_gateways(&self) -> DirectoryReply;
     /// Channel to the gateway's directory: datacenters with their links, and changes of them.
     fn directory(&self) -> Channel;
     /// Creates a join token.
@@ -331,8 +331,7 @@ pub struct Context {
     /// Chooses the datacenter that answers for a service; `None`: always the local one.
     pub failover: Option<Failover>,
     /// Connections to services of other datacenters.
-    // rename-later: tunnel
-    pub reach: Option<Tunnel>,
+    pub tunnel: Option<Tunnel>,
     /// The gateway in this process; `None`: there is none.
     pub federation: Option<Arc<dyn FederationBackend>>,
     /// Identity and configuration of the agent.
@@ -364,8 +363,7 @@ pub struct Context {
     /// The log; `None`: it cannot be followed.
     pub monitor: Option<FollowLog>,
     /// Responses cached for `?cached`.
-    // rename-later: response_cache
-    pub kept: ResponseCache,
+    pub response_cache: ResponseCache,
     /// Size limits of request bodies.
     pub body_limits: BodyLimits,
     /// Runtime for large reads; `None`: the one of all other requests.

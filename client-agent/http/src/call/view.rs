@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use causeway_proto::catalog::ServiceHealth;
-use causeway_proto::meta::{ResponseMeta, Consistency};
+use causeway_proto::meta::{Consistency, ResponseMeta};
 use causeway_proto::rejection::Reason;
 use http::{HeaderName, header};
 
@@ -52,7 +52,7 @@ pub(crate) async fn service(
         match views.service(meta.datacenter.as_deref(), name, meta.token.as_deref(), FIRST_SNAPSHOT_TIMEOUT).await {
             Ok(found) => found,
             // Servers may answer where no view can be opened.
-            Err(status) if !options.cached && Reason::of(&status) != Reason::Unreachable => return Ok(None),
+            Err(status) if !options.cached && Reason::from_status(&status) != Reason::Unreachable => return Ok(None),
             Err(status) => return Err(Failure::from_status(&status, options.remote())),
         };
 

@@ -62,7 +62,7 @@ impl Failure {
         let reason = match status.code() {
             // A broken connection has no reason of its own.
             tonic::Code::Unknown => Reason::Unreachable,
-            _ => Reason::of(status),
+            _ => Reason::from_status(status),
         };
         let message = status.message();
         let text = match reason {
@@ -96,7 +96,7 @@ fn code(reason: Reason) -> StatusCode {
         | Reason::NoLeader
         | Reason::NoPath
         | Reason::Unreachable
-        | Reason::Doubtful
+        | Reason::OutcomeUnknown
         | Reason::Deadline
         | Reason::Draining
         | Reason::Internal => StatusCode::INTERNAL_SERVER_ERROR,

@@ -35,7 +35,7 @@ pub struct Api {
 
 /// The trace in the headers, or a new one.
 fn trace(headers: &HeaderMap) -> Trace {
-    Trace::of(headers).unwrap_or_else(|| Trace::begin(rand::random(), rand::random()))
+    Trace::from_headers(headers).unwrap_or_else(|| Trace::new(rand::random(), rand::random()))
 }
 
 impl Api {

@@ -39,7 +39,7 @@ impl QueryKey {
     /// The key of a read, with how long it waits for others. `None`: it is not coalesced. A small read that does not block is cheaper than
     /// its key at a server, would wait for a whole round trip if it is of another datacenter, and would lose a trace of the client's.
     pub(crate) fn of(call: &Call<'_>, endpoint: &'static str, large: bool) -> Option<(Self, Duration)> {
-        let may_share = !call.ctx.info.server && Trace::of(call.headers).is_none();
+        let may_share = !call.ctx.info.server && Trace::from_headers(call.headers).is_none();
         if !large && !may_share && call.params.get("index").is_empty() {
             return None;
         }
@@ -100,7 +100,7 @@ mod tests {
     use std::time::Instant;
 
     use bytes::Bytes;
-    use causeway_agent::tunnel::{LocalPorts, Parts, Tunnel};
+    use causeway_agent::tunnel::{LocalPorts, Tunnel, TunnelParts};
     use causeway_agent::views::{Limits, Views};
     use http::{HeaderMap, Method};
     use tokio_util::sync::CancellationToken;
@@ -119,7 +119,7 @@ mod tests {
             rest: "web".into(),
             body: Bytes::new(),
             now: Instant::now(),
-            trace: Trace::begin(1, 2),
+            trace: Trace::new(1, 2),
             from: Some(from.into()),
             identity: None,
             discovery: true,
@@ -137,7 +137,7 @@ mod tests {
         assert_eq!(keys(&context, here), keys(&context, elsewhere), "there are none");
 
         let stop = CancellationToken::new();
-        let parts = Parts {
+        let parts = TunnelParts {
             views: Views::start(context.channel.clone(), "dc1".into(), Limits::default(), stop.clone()),
             channel: context.channel.clone(),
             gateways: Arc::new(Vec::new),
@@ -146,7 +146,7 @@ mod tests {
             names_file: None,
             local_ports: Arc::new(LocalPorts::new),
         };
-        context.reach = Some(Tunnel::start(parts, stop.clone()));
+        context.tunnel = Some(Tunnel::start(parts, stop.clone()));
         let local = keys(&context, here);
         let remote = keys(&context, elsewhere);
         assert!(local.iter().zip(&remote).all(|(local, remote)| local != remote), "{local:?} {remote:?}");

@@ -103,7 +103,7 @@ pub(super) async fn answer<B: RequestBody>(shared: &Shared, head: Head<'_>, body
 
     let _archive = match endpoint.body {
         BodyLimit::Archive => {
-            Some(shared.archives.take(from, 1, ARCHIVE_LIMITS.0, ARCHIVE_LIMITS.1).ok_or_else(|| {
+            Some(shared.archives.try_reserve(from, 1, ARCHIVE_LIMITS.0, ARCHIVE_LIMITS.1).ok_or_else(|| {
                 Failure::new(
                     StatusCode::TOO_MANY_REQUESTS,
                     "too many snapshots are in progress: retry when they have finished",

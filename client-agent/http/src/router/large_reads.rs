@@ -41,7 +41,7 @@ impl LargeReads {
     /// Remembers the path if its response was large.
     pub(crate) fn learn(&self, path: &str, answer: &Result<Reply, Failure>) {
         if answer.as_ref().is_ok_and(|reply| reply.body.len() >= LARGE_RESPONSE_BYTES) {
-            self.paths.lock().learn(Instant::now(), path, (), PATH_TTL);
+            self.paths.lock().insert(Instant::now(), path, (), PATH_TTL);
         }
     }
 

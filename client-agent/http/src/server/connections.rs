@@ -123,7 +123,7 @@ fn admit(slots: &Arc<Slots>, ip: Option<IpAddr>, limits: &Limits) -> Option<Quot
     // Clients of this machine still get in when others use up the limit.
     let own = if ip.is_none_or(|ip| ip.is_loopback()) { RESERVED_LOCAL_CONNECTIONS } else { 0 };
     let each = ip.map_or(usize::MAX, |_| limits.max_connections_per_client.get());
-    slots.take(ip, 1, each, limits.max_connections.saturating_add(own))
+    slots.try_reserve(ip, 1, each, limits.max_connections.saturating_add(own))
 }
 
 /// Enforces the timeouts of a connection. Heads must arrive within their timeout. The idle timeout between requests is longer, so that
@@ -316,7 +316,7 @@ async fn accept(listener: Listener, api: Api, limits: Arc<Limits>, stop: Cancell
             }
         };
         let slot = admit(&slots, ip, &limits);
-        let (refusal, limit) = if slots.taken() >= limits.max_connections {
+        let (refusal, limit) = if slots.total() >= limits.max_connections {
             (TOTAL_LIMIT, OPEN_FILES)
         } else {
             (CLIENT_LIMIT, PER_CLIENT)
@@ -365,7 +365,7 @@ async fn https(
     };
     match stream {
         Ok(Ok(stream)) => {
-            let revoked = tls.material.revoked(stream.get_ref().1.peer_certificates().unwrap_or_default());
+            let revoked = tls.material.wait_until_revoked(stream.get_ref().1.peer_certificates().unwrap_or_default());
             let served = async {
                 if stream.get_ref().1.alpn_protocol() == Some(HTTP2_ALPN) {
                     Box::pin(http2::serve(Box::new(stream), ip, api, limits, streams, stop)).await;
@@ -430,6 +430,6 @@ mod tests {
         );
         drop(one);
         assert!(admit(&slots, Some(a), &limits).is_some());
-        assert_eq!(slots.taken(), 2);
+        assert_eq!(slots.total(), 2);
     }
 }

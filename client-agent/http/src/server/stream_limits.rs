@@ -46,8 +46,8 @@ impl StreamLimits {
         let is_local = client.is_none_or(|ip| ip.is_loopback());
         let all_slots = if is_local { self.connections.saturating_mul(2) } else { self.connections };
         let take = |quotas: &Arc<Quotas<Option<IpAddr>>>, amount: usize, each: usize, all: usize| {
-            let limit = || if quotas.taken().saturating_add(amount) > all { OPEN_FILES } else { PER_CLIENT };
-            quotas.take(client, amount, each, all).ok_or_else(limit)
+            let limit = || if quotas.total().saturating_add(amount) > all { OPEN_FILES } else { PER_CLIENT };
+            quotas.try_reserve(client, amount, each, all).ok_or_else(limit)
         };
 
         let each = slots.saturating_mul(STREAMS_PER_SLOT).max(STREAMS_PER_CONNECTION as usize);

@@ -12,7 +12,7 @@ use causeway_api::decode;
 use causeway_api::decode::{DecodeError, Fields};
 use causeway_api::documents::acl::{ExpandedToken, PrimaryMove};
 use causeway_api::render::Seq;
-use causeway_proto::access::{Access, Authorizer, DISABLED, NOT_FOUND, TokenKind, grants_more};
+use causeway_proto::access::{Access, Authorizer, DISABLED, NOT_FOUND, TokenKind, needs_feature_level_3};
 use causeway_proto::acl::acl_client::AclClient;
 use causeway_proto::acl::item::Item as Of;
 use causeway_proto::acl::{
@@ -204,8 +204,8 @@ fn templated(item: &Item) -> usize {
 
 async fn set(call: &Call<'_>, item: Item, create: bool) -> Result<Reply, Failure> {
     let meta = call.meta()?;
-    if grants_more(&item) {
-        call.require_level(&meta, member::TEMPLATED)?;
+    if needs_feature_level_3(&item) {
+        call.require_level(&meta, member::TEMPLATED_POLICIES_LEVEL)?;
     }
     let requested = templated(&item);
     let request = SetRequest { item: Some(item), create, handed_on: false };
@@ -418,7 +418,7 @@ async fn move_primary(call: &Call<'_>) -> Result<Reply, Failure> {
     let to = call.params.get("to").to_owned();
     let force = call.params.flag("force")?;
     let (reply, _) = call_once!(call, meta, AclClient<_>, move_primary, MoveRequest { to, force, handed_on: false })?;
-    let primary = reply.seat.unwrap_or_default();
+    let primary = reply.primary_record.unwrap_or_default();
     call.json(&PrimaryMove { datacenter: primary.datacenter, term: primary.term, done: reply.done })
 }
 
@@ -525,7 +525,7 @@ pub(crate) async fn agent_token(call: &Call<'_>) -> Result<Reply, Failure> {
     let Some(of) = TokenKind::parse(&call.rest) else {
         return Err(Failure::not_found(format!("Token {:?} is unknown", call.rest)));
     };
-    port.tokens.tell(of, &secret);
+    port.tokens.set_from_http(of, &secret);
     (port.changed)().await.map_err(Failure::internal)?;
     Ok(Reply::empty())
 }

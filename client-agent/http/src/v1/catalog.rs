@@ -110,7 +110,7 @@ pub(crate) async fn register(call: &Call<'_>) -> Result<Reply, Failure> {
         Box::pin(client.register(meta.request(request))).await
     };
     let write = |request| once(&meta, written(request));
-    let (_, left_out) = call.register(&meta, request, registration::as_first, write).await?;
+    let (_, left_out) = call.register(&meta, request, registration::without_level_3_fields, write).await?;
 
     let reply = call.json(&true)?;
     let reply = match left_out {
@@ -147,7 +147,7 @@ pub(crate) async fn datacenters(call: &Call<'_>) -> Result<Reply, Failure> {
     if !call.params.has("cached") {
         return call.json(&fresh.await?);
     }
-    let (datacenters, age) = call.ctx.kept.datacenters(call.now, call.headers, fresh).await?;
+    let (datacenters, age) = call.ctx.response_cache.datacenters(call.now, call.headers, fresh).await?;
     Ok(cache::headed(call.json(&*datacenters)?, age))
 }
 
@@ -216,7 +216,7 @@ pub(crate) async fn services(call: &Call<'_>) -> Result<Reply, Failure> {
             let request = meta.request(request.clone());
             Box::pin(async move { once(&meta, client.list_services(request)).await })
         });
-        let (found, age) = call.ctx.kept.services(key, call.headers, fetch).await?;
+        let (found, age) = call.ctx.response_cache.services(key, call.headers, fetch).await?;
         return Ok(cache::headed(headed(show(&found.0)?, &found.1, &options), age));
     }
     let (reply, answer) = read!(call, &mut options, CatalogClient<_>, list_services, request)?;

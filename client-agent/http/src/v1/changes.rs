@@ -4,7 +4,7 @@ use causeway_api::documents::changes::Journal;
 use causeway_api::render::time;
 use causeway_proto::access::{Access, Permission};
 use causeway_proto::catalog::catalog_client::CatalogClient;
-use causeway_proto::federation::SiteChange;
+use causeway_proto::federation::PathChange;
 use causeway_proto::journal::change::Change as What;
 use causeway_proto::journal::{Action, Change, ChangesRequest, Kind};
 use causeway_proto::rejection::Reason;
@@ -35,10 +35,10 @@ fn kind(name: &str) -> Result<i32, Failure> {
 }
 
 /// A change of a link, and the gateway that recorded it.
-struct LinkJson<'a>(&'a SiteChange, &'a str);
+struct LinkJson<'a>(&'a PathChange, &'a str);
 
 /// Gateways of earlier releases set no index; the time serves as one.
-fn index(change: &SiteChange) -> u64 {
+fn index(change: &PathChange) -> u64 {
     change.index.max(change.time_ms)
 }
 
@@ -187,7 +187,7 @@ pub(crate) async fn list(call: &Call<'_>) -> Result<Reply, Failure> {
 #[cfg(test)]
 mod tests {
     use causeway_api::documents::changes as document;
-    use causeway_proto::federation::SiteState;
+    use causeway_proto::federation::GatewayState;
     use causeway_proto::journal::{HealthChange, KeyChange};
     use serde_json::json;
 
@@ -230,13 +230,13 @@ mod tests {
         let read = read_back(ChangeJson(&Change { index: 8, time_ms: 0, change: Some(What::Key(key)) }));
         assert_eq!([read.time, read.action, read.key], ["", "removed", "k"]);
 
-        let link = SiteChange {
+        let link = PathChange {
             datacenter: "dc2".into(),
             was_path: "quic".into(),
-            state: SiteState::Linked.into(),
+            state: GatewayState::Linked.into(),
             path: "tcp".into(),
             reason: "no reply".into(),
-            ..SiteChange::default()
+            ..PathChange::default()
         };
         let read = read_back(LinkJson(&link, "g"));
         assert_eq!(
@@ -264,12 +264,12 @@ mod tests {
         let expected = json!({ "Index": 8, "Kind": "key", "Action": "removed", "Key": "k" });
         assert_eq!(serde_json::to_value(ChangeJson(&change)).unwrap(), expected, "a time that is not known is absent");
         assert!(kind("health").is_ok() && kind("value").is_err() && kind(LINK).is_err());
-        let change = SiteChange {
+        let change = PathChange {
             datacenter: "dc2".into(),
             time_ms: 1000,
-            was: SiteState::Linked.into(),
+            was: GatewayState::Linked.into(),
             was_path: "quic".into(),
-            state: SiteState::Linked.into(),
+            state: GatewayState::Linked.into(),
             path: "tcp".into(),
             reason: "quic: no answer to probes".into(),
             index: 1200,

@@ -27,7 +27,7 @@ pub(crate) async fn datacenters(call: &Call<'_>) -> Result<Reply, Failure> {
     enabled(call)?;
     let meta = causeway_proto::meta::Meta { datacenter: None, ..call.meta()? };
     let (reply, _) = call_once!(call, meta, CoordinatesClient<_>, datacenters, DatacentersRequest {})?;
-    call.json(&Seq(reply.sites.iter().map(|datacenter| documents::DatacenterCoordinates {
+    call.json(&Seq(reply.datacenters.iter().map(|datacenter| documents::DatacenterCoordinates {
         datacenter: datacenter.datacenter.clone(),
         area_id: "wan".to_owned(),
         coordinates: datacenter.servers.iter().map(documents::NodeCoordinate::from).collect(),

@@ -18,7 +18,9 @@ use causeway_proto::access::Secret;
 use causeway_proto::acl::acl_client::AclClient;
 use causeway_proto::acl::{ReplicationReply, ReplicationRequest};
 use causeway_proto::federation::directory_client::DirectoryClient;
-use causeway_proto::federation::{Candidate, ExamineRequest, SiteState, SiteStatus, SitesReply, SitesRequest};
+use causeway_proto::federation::{
+    Candidate, DirectoryReply, DirectoryRequest, ExamineRequest, GatewayState, GatewayStatus,
+};
 use causeway_proto::meta::Meta;
 use causeway_proto::rejection::Reason;
 use causeway_util::{duration, uuid};
@@ -38,16 +40,16 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(25);
 /// Timeout for servers to report their replication.
 const SERVERS_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(crate) fn state(state: SiteState) -> &'static str {
+pub(crate) fn state(state: GatewayState) -> &'static str {
     match state {
-        SiteState::Linked => "linked",
-        SiteState::Left => "left",
-        SiteState::Unreachable | SiteState::Unspecified => "unreachable",
+        GatewayState::Linked => "linked",
+        GatewayState::Left => "left",
+        GatewayState::Unreachable | GatewayState::Unspecified => "unreachable",
     }
 }
 
-pub(crate) fn status_document(status: &SiteStatus) -> Option<DatacenterStatus> {
-    let record = status.site.as_ref()?;
+pub(crate) fn status_document(status: &GatewayStatus) -> Option<DatacenterStatus> {
+    let record = status.record.as_ref()?;
     Some(DatacenterStatus {
         datacenter: record.datacenter.clone(),
         local: status.local,
@@ -91,17 +93,17 @@ fn candidate(c: &Candidate) -> CandidatePath {
 }
 
 /// Asks the gateway in this process, else one of this datacenter.
-async fn query_datacenters(call: &Call<'_>) -> Result<SitesReply, Failure> {
+async fn query_datacenters(call: &Call<'_>) -> Result<DirectoryReply, Failure> {
     if let Some(port) = &call.ctx.federation {
-        return Ok(port.sites());
+        return Ok(port.list_gateways());
     }
     let meta = Meta { datacenter: None, ..call.meta()? };
-    Ok(call_once!(call, meta, DirectoryClient<_>, sites, SitesRequest::default())?.0)
+    Ok(call_once!(call, meta, DirectoryClient<_>, sites, DirectoryRequest::default())?.0)
 }
 
 pub(crate) async fn datacenters(call: &Call<'_>) -> Result<Reply, Failure> {
     let reply = query_datacenters(call).await?;
-    call.json(&Seq(reply.sites.iter().filter_map(status_document)))
+    call.json(&Seq(reply.gateways.iter().filter_map(status_document)))
 }
 
 fn gateway<'a>(call: &'a Call<'_>) -> Result<&'a dyn FederationBackend, Failure> {
@@ -176,7 +178,7 @@ pub(crate) async fn remove_gateway(call: &Call<'_>) -> Result<Reply, Failure> {
 
 pub(crate) async fn doctor(call: &Call<'_>) -> Result<Reply, Failure> {
     let selected = Some(call.rest.clone()).filter(|name| !name.is_empty());
-    let listed = call.ctx.reach.as_ref().map(causeway_agent::tunnel::Tunnel::list).unwrap_or_default();
+    let listed = call.ctx.tunnel.as_ref().map(causeway_agent::tunnel::Tunnel::list).unwrap_or_default();
     let own = &call.ctx.info.datacenter;
     let connections = connections::findings(own, &listed, selected.as_deref());
 
@@ -195,7 +197,7 @@ pub(crate) async fn doctor(call: &Call<'_>) -> Result<Reply, Failure> {
     };
     let meta = Meta { datacenter: None, ..call.meta()? };
     // Without a gateway nothing is renewed by design, and the other checks report gateways that are down.
-    let renewal = async { Some(renewal::finding(call, &query_datacenters(call).await.ok()?.sites).await) };
+    let renewal = async { Some(renewal::finding(call, &query_datacenters(call).await.ok()?.gateways).await) };
 
     let (looked, here, there, replicas, renewal) = tokio::join!(
         look,
@@ -271,12 +273,12 @@ async fn examine(call: &Call<'_>, datacenter: String) -> Result<Vec<Finding>, Fa
     Ok(reply.findings.into_iter().map(of).collect())
 }
 
-fn peer(status: &SiteStatus) -> Option<Peering> {
-    let record = status.site.as_ref().filter(|_| !status.local && status.state() != SiteState::Left)?;
+fn peer(status: &GatewayStatus) -> Option<Peering> {
+    let record = status.record.as_ref().filter(|_| !status.local && status.state() != GatewayState::Left)?;
     Some(Peering {
         id: record.datacenter.clone(),
         name: record.datacenter.clone(),
-        state: if status.state() == SiteState::Linked { "ACTIVE" } else { "FAILING" }.to_owned(),
+        state: if status.state() == GatewayState::Linked { "ACTIVE" } else { "FAILING" }.to_owned(),
         peer_id: record.datacenter.clone(),
         peer_server_addresses: record.gateways.iter().flat_map(|g| g.addresses.iter().cloned()).collect(),
         remote: PeeringRemote { datacenter: record.datacenter.clone() },
@@ -284,15 +286,15 @@ fn peer(status: &SiteStatus) -> Option<Peering> {
 }
 
 /// Known datacenters; none if this datacenter has no gateway, and thus no peers.
-async fn peers(call: &Call<'_>) -> Result<SitesReply, Failure> {
+async fn peers(call: &Call<'_>) -> Result<DirectoryReply, Failure> {
     let members = call.ctx.members.members();
     let has_gateway = call.ctx.federation.is_some() || members.iter().any(|member| member.gateway_addr().is_some());
-    if has_gateway { query_datacenters(call).await } else { Ok(SitesReply::default()) }
+    if has_gateway { query_datacenters(call).await } else { Ok(DirectoryReply::default()) }
 }
 
 pub(crate) async fn peerings(call: &Call<'_>) -> Result<Reply, Failure> {
     let reply = peers(call).await?;
-    call.json(&Seq(reply.sites.iter().filter_map(peer)))
+    call.json(&Seq(reply.gateways.iter().filter_map(peer)))
 }
 
 pub(crate) async fn peering(call: &Call<'_>) -> Result<Reply, Failure> {
@@ -302,7 +304,7 @@ pub(crate) async fn peering(call: &Call<'_>) -> Result<Reply, Failure> {
     }
     let name = call.named("Missing peer name")?;
     let reply = peers(call).await?;
-    match reply.sites.iter().filter_map(peer).find(|peer| peer.name == name) {
+    match reply.gateways.iter().filter_map(peer).find(|peer| peer.name == name) {
         Some(peer) => call.json(&peer),
         None => Err(Failure::not_found(format!("Peering not found for {name:?}"))),
     }

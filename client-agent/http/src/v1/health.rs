@@ -15,7 +15,7 @@ use causeway_proto::health::{
     ChecksInStateRequest, ChecksReply, NodeChecksRequest, ServiceChecksRequest, ServiceHealthReply,
     ServiceHealthRequest,
 };
-use causeway_proto::meta::{ResponseMeta, Consistency};
+use causeway_proto::meta::{Consistency, ResponseMeta};
 use causeway_proto::name::ANY;
 use causeway_proto::rejection::Reason;
 use http::HeaderName;
@@ -216,13 +216,13 @@ async fn query_with_failover(
     for _ in 0..MAX_FAILOVERS {
         let blocking = options.meta.min_index > 0;
         // Without a turn, either no failover is configured, or no datacenter has the service yet. Only the former has a guard.
-        let may_move = pick.turn.is_some() || min_index > 0 && pick.guard.is_none();
+        let may_move = pick.change_count.is_some() || min_index > 0 && pick.guard.is_none();
         let mut there_options = copy(&options);
-        there_options.meta.datacenter = pick.site.as_deref().map(str::to_owned);
-        if let Some(turn) = pick.turn.filter(|_| pick.site.is_some() || has_turn) {
+        there_options.meta.datacenter = pick.datacenter.as_deref().map(str::to_owned);
+        if let Some(turn) = pick.change_count.filter(|_| pick.datacenter.is_some() || has_turn) {
             // An index is valid only in the datacenter and turn that it came from.
             there_options.meta.min_index = inner_index(min_index, turn).filter(|_| blocking).unwrap_or_default();
-            if pick.site.is_some()
+            if pick.datacenter.is_some()
                 && there_options.meta.consistency != Consistency::Consistent
                 && there_options.meta.min_index == 0
             {
@@ -233,7 +233,7 @@ async fn query_with_failover(
 
         let reply = tokio::select! {
             reply = query_datacenter(call, query, there_options, may_move.then_some(fit)) => reply,
-            () = failover.moved(failover_query, &pick), if blocking => {
+            () = failover.wait_for_change(failover_query, &pick), if blocking => {
                 pick = failover.decide(failover_query, failover.deadline(CHOICE_TIMEOUT)).await;
                 options.meta.min_index = 0;
                 continue;
@@ -250,11 +250,13 @@ async fn query_with_failover(
                 Box::pin(failover.settle(failover_query, &pick, index, end.max(failover.deadline(SETTLE_TIMEOUT))))
                     .await
             }
-            None if pick.turn.is_some() => failover.decide(failover_query, failover.deadline(CHOICE_TIMEOUT)).await,
+            None if pick.change_count.is_some() => {
+                failover.decide(failover_query, failover.deadline(CHOICE_TIMEOUT)).await
+            }
             None => return reply.map(|(reply, _)| reply),
         };
 
-        if next.turn.is_some() && next.site != pick.site {
+        if next.change_count.is_some() && next.datacenter != pick.datacenter {
             pick = next;
             options.meta.min_index = 0;
             continue;
@@ -267,14 +269,14 @@ async fn query_with_failover(
             continue;
         }
 
-        let Some(turn) = pick.turn else { return reply.map(|(reply, _)| reply) };
+        let Some(turn) = pick.change_count else { return reply.map(|(reply, _)| reply) };
         if has_turn && min_index >> INDEX_BITS > turn_bits(turn) {
             // The index is from another agent, or from before a restart. A client that keeps its highest index must not spin.
             tokio::time::sleep(wait.min(FOREIGN_INDEX_DELAY)).await;
         }
-        let datacenter = pick.site.as_deref().unwrap_or(failover.datacenter());
+        let datacenter = pick.datacenter.as_deref().unwrap_or(failover.datacenter());
         return reply.map(|(reply, _)| {
-            let reply = if pick.site.is_some() || has_turn { outer_index(reply, turn) } else { reply };
+            let reply = if pick.datacenter.is_some() || has_turn { outer_index(reply, turn) } else { reply };
             reply.header(DATACENTER, datacenter)
         });
     }

@@ -68,7 +68,8 @@ pub(crate) async fn elsewhere(call: &Call<'_>) -> Result<Reply, Failure> {
     let Some(failover) = &call.ctx.failover else { return call.json(&Seq(std::iter::empty::<()>())) };
     let own = super::health::client_failover(call, failover, None).await;
     let failover: &Failover = own.as_deref().map_or(failover, |own| own);
-    let RemoteServices { mut found, unasked } = failover.elsewhere(failover.deadline(LOOKUP_TIMEOUT)).await;
+    let RemoteServices { mut found, unchecked: unasked } =
+        failover.remote_services(failover.deadline(LOOKUP_TIMEOUT)).await;
     let is_seen = |service: &str| call.may(|authorizer| authorizer.service(service, Access::Read));
     found.retain(|(service, _)| is_seen(service));
     let unasked = unasked.iter().filter(|service| is_seen(service)).count();

@@ -140,7 +140,7 @@ pub(crate) fn jobs(call: &Call<'_>) -> Result<Reply, Failure> {
             let (at, last_error) = job.last_error.unzip();
             Job {
                 name: job.name.to_owned(),
-                about: job.about.to_owned(),
+                about: job.description.to_owned(),
                 state: job.state.to_owned(),
                 runs: job.runs,
                 failures: job.failures,
@@ -148,7 +148,7 @@ pub(crate) fn jobs(call: &Call<'_>) -> Result<Reply, Failure> {
                 last_error: last_error.unwrap_or_default(),
                 last_error_ms: at.map(ms),
                 queue: job.queue,
-                bound: job.bound,
+                bound: job.max_queue_len,
             }
         })
         .collect();

@@ -183,7 +183,8 @@ pub(crate) async fn apply(call: &Call<'_>) -> Result<Reply, Failure> {
     let reply = if writes {
         let meta = call.meta()?;
         let write = async |request| call_once!(call, meta, TxnClient<_>, apply, request);
-        let ((reply, _), left_out) = call.register(&meta, request, registration::registers_as_first, write).await?;
+        let ((reply, _), left_out) =
+            call.register(&meta, request, registration::txn_without_level_3_fields, write).await?;
         let body = call.json(&ReplyJson { reply: &reply, rendering: call.rendering(&meta), read: None })?;
         let body = match left_out {
             Some(text) => body.header(NOTICE, &text),

@@ -75,11 +75,13 @@ impl Acls {
         loop {
             match self.state_of(secret).await {
                 Ok(answer) => return answer,
-                Err(status) if Reason::of(&status) == Reason::Denied => return (TokenState::Unknown, Vec::new()),
+                Err(status) if Reason::from_status(&status) == Reason::Denied => {
+                    return (TokenState::Unknown, Vec::new());
+                }
                 Err(status) => tracing::debug!(error = status.message(), "cannot resolve the token for DNS"),
             }
             failures = failures.saturating_add(1);
-            sleep(backoff::pause(Duration::from_millis(50), POLL_INTERVAL, failures, rand::random())).await;
+            sleep(backoff::delay(Duration::from_millis(50), POLL_INTERVAL, failures, rand::random())).await;
         }
     }
 

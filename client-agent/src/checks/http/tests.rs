@@ -216,8 +216,11 @@ async fn certificates_are_verified_unless_told_otherwise() {
     let other = run(&named("other.example"), 4096, &trusting).await;
     assert!(other.output.contains("tls: "), "the name is what is verified: {}", other.output);
     // The same with a TCP check.
-    let with =
-        |on, server_name: &str| crate::registry::CheckTls { on, skip_verify: false, server_name: server_name.into() };
+    let with = |on, server_name: &str| crate::registry::CheckTls {
+        enabled: on,
+        skip_verify: false,
+        server_name: server_name.into(),
+    };
     let tcp =
         |with| async move { crate::checks::tcp::run(&addr.to_string(), &with, &Tls::new(&[]).unwrap()).await.status };
     assert_eq!(tcp(with(false, "")).await, Status::Passing);

@@ -5,12 +5,12 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use causeway_proto::federation::directory_client::DirectoryClient;
-use causeway_proto::federation::{SiteState, SiteStatus, SitesRequest};
-use causeway_proto::meta::{ResponseMeta, Meta};
+use causeway_proto::federation::{DirectoryRequest, GatewayState, GatewayStatus};
+use causeway_proto::meta::{Meta, ResponseMeta};
 use tokio::time::{sleep, timeout};
 
 use super::{Datacenters, FIRST_LOOKUP_TIMEOUT, Inner, MAX_RESPONSE_BYTES, RPC_TIMEOUT};
-use crate::failover::Site;
+use crate::failover::KnownDatacenter;
 
 /// How long a gateway blocks a request for datacenters, and so roughly the maximum age of round trip times. Changes of
 /// reachability are reported at once.
@@ -21,7 +21,7 @@ const DATACENTERS_QUERY_DELAY: Duration = Duration::from_millis(200);
 const DATACENTERS_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 impl Inner {
-    pub(super) fn set_datacenters(&self, list: Vec<Site>) {
+    pub(super) fn set_datacenters(&self, list: Vec<KnownDatacenter>) {
         let last = self.datacenters.load();
         if last.known && last.list == list {
             return;
@@ -35,17 +35,17 @@ impl Inner {
         let mut client = DirectoryClient::new(self.channel.clone()).max_decoding_message_size(MAX_RESPONSE_BYTES);
         let meta = Meta { min_index: index, wait: Some(DATACENTERS_QUERY_WAIT), ..Meta::default() };
         let within = if index > 0 { meta.wait_time(1.0) + FIRST_LOOKUP_TIMEOUT } else { RPC_TIMEOUT };
-        match timeout(within, client.sites(meta.request(SitesRequest::default()))).await {
+        match timeout(within, client.sites(meta.request(DirectoryRequest::default()))).await {
             Ok(Ok(reply)) => {
-                let convert = |s: SiteStatus| {
-                    let linked = s.state() == SiteState::Linked;
-                    let left = s.local || s.state() == SiteState::Left;
+                let convert = |s: GatewayStatus| {
+                    let linked = s.state() == GatewayState::Linked;
+                    let left = s.local || s.state() == GatewayState::Left;
                     let rtt_us = Some(s.rtt_us).filter(|rtt| *rtt > 0);
-                    let datacenter = s.site.filter(|_| !left)?.datacenter;
-                    Some(Site { datacenter: datacenter.as_str().into(), rtt_us, linked })
+                    let datacenter = s.record.filter(|_| !left)?.datacenter;
+                    Some(KnownDatacenter { datacenter: datacenter.as_str().into(), rtt_us, linked })
                 };
-                let index = ResponseMeta::of(&reply).index;
-                self.set_datacenters(reply.into_inner().sites.into_iter().filter_map(convert).collect());
+                let index = ResponseMeta::from_response(&reply).index;
+                self.set_datacenters(reply.into_inner().gateways.into_iter().filter_map(convert).collect());
                 return Some(index);
             }
             // The last known datacenters stay valid, since the views know their own age.

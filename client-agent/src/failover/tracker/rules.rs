@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use causeway_proto::config::config_client::ConfigClient;
 use causeway_proto::config::{EntriesReply, KnownImports, ListRequest};
-use causeway_proto::meta::{ResponseMeta, Consistency, Meta};
+use causeway_proto::meta::{Consistency, Meta, ResponseMeta};
 use causeway_proto::rejection::Reason;
 use causeway_util::backoff;
 use tokio::time::{sleep, timeout};
@@ -53,11 +53,13 @@ impl Inner {
                     self.define(&reply.entries, reply.imports);
                 }
                 // A datacenter that runs Consul has no rules for its gateway.
-                Err(status) if Reason::of(&status) == Reason::Refused => failures = failures.saturating_add(1),
+                Err(status) if Reason::from_status(&status) == Reason::Refused => failures = failures.saturating_add(1),
                 Err(status) => {
                     failures = failures.saturating_add(1);
                     let since = *failing_since.get_or_insert_with(Instant::now);
-                    if !is_logged && (since.elapsed() >= FAILURE_LOG_DELAY || Reason::of(&status) == Reason::Denied) {
+                    if !is_logged
+                        && (since.elapsed() >= FAILURE_LOG_DELAY || Reason::from_status(&status) == Reason::Denied)
+                    {
                         is_logged = true;
                         tracing::warn!(
                             error = status.message(),
@@ -70,7 +72,7 @@ impl Inner {
             // Limits the request rate to a server that answers at once.
             let first = Duration::from_millis(50);
             let longest = Duration::from_secs(5);
-            sleep(backoff::pause(first, longest, failures.saturating_add(1), rand::random())).await;
+            sleep(backoff::delay(first, longest, failures.saturating_add(1), rand::random())).await;
         }
     }
 
@@ -85,7 +87,7 @@ impl Inner {
         let mut client = ConfigClient::new(self.channel.clone()).max_decoding_message_size(MAX_RESPONSE_BYTES);
         let reply = timeout(meta.wait_time(1.0) + RPC_TIMEOUT, client.list(meta.request(request))).await;
         let reply = reply.map_err(|_| Reason::Deadline.status("the request timed out"))??;
-        let answer = ResponseMeta::of(&reply);
+        let answer = ResponseMeta::from_response(&reply);
         Ok((reply.into_inner(), answer))
     }
 }

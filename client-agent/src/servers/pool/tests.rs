@@ -85,7 +85,7 @@ const READ: &str = "/causeway.kv.v1.Kv/Get";
 const WRITE: &str = "/causeway.kv.v1.Kv/Apply";
 
 fn reason(answer: Result<Response, TransportError>) -> Option<Reason> {
-    tonic::Status::from_header_map(answer.unwrap().headers()).map(|s| Reason::of(&s))
+    tonic::Status::from_header_map(answer.unwrap().headers()).map(|s| Reason::from_status(&s))
 }
 
 #[tokio::test]
@@ -94,7 +94,7 @@ async fn no_server_known() {
     let (servers, _keep) = fakes.servers(0, None);
     let answer = servers.channel().call(request(READ)).await.unwrap();
     let status = tonic::Status::from_header_map(answer.headers()).unwrap();
-    assert_eq!((Reason::of(&status), status.message()), (Reason::NoLeader, "No known Consul servers"));
+    assert_eq!((Reason::from_status(&status), status.message()), (Reason::NoLeader, "No known Consul servers"));
 }
 
 #[tokio::test]
@@ -140,7 +140,7 @@ async fn a_refused_retry_leaves_the_outcome_open() {
             let broken = first.clone();
             let fakes = Fakes::all(move |n| if n == 0 { Err(broken.clone()) } else { refusal(refused) });
             let (servers, _keep) = fakes.servers(2, None);
-            let expected = if leaves_doubt { Reason::Doubtful } else { refused };
+            let expected = if leaves_doubt { Reason::OutcomeUnknown } else { refused };
             assert_eq!(
                 reason(servers.channel().call(request(path)).await),
                 Some(expected),

@@ -88,7 +88,7 @@ impl Catalog for Fake {
             return Err(Reason::Denied.status("Permission denied"));
         }
 
-        if inner.earlier && causeway_proto::registration::says_more(&request) {
+        if inner.earlier && causeway_proto::registration::needs_feature_level_3(&request) {
             return Err(Reason::Refused.status("this needs feature level 3 of all servers, and s1 knows 1: upgrade it"));
         }
         inner.writes += 1;

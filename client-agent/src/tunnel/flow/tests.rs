@@ -19,7 +19,7 @@ fn joined() -> (Flow, Flow) {
 /// Passes everything that one end can send now to the other.
 fn pass(from: &mut Flow, to: &mut Flow) {
     let mut bytes = BytesMut::new();
-    from.fill(&mut bytes, 1 << 20, true);
+    from.write_frames(&mut bytes, 1 << 20, true);
     let mut decoder = Decoder::default();
     let mut bytes = bytes.freeze();
     while let Some(frame) = decoder.next(&mut bytes).unwrap() {
@@ -37,7 +37,7 @@ fn each_direction_ends_by_itself() {
     pass(&mut a, &mut b);
     assert_eq!(b.inbox().next().map(|b| &b[..]), Some(&b"query"[..]));
     b.consume(5);
-    assert!(b.is_received() && !b.is_over() && b.room() > 0, "the other half is open");
+    assert!(b.is_received() && !b.is_over() && b.send_capacity() > 0, "the other half is open");
     b.push(Bytes::from_static(b"answer"));
     pass(&mut b, &mut a);
     a.consume(6);
@@ -47,7 +47,7 @@ fn each_direction_ends_by_itself() {
     assert!(!b.is_over(), "nobody has acknowledged its end");
     pass(&mut a, &mut b);
     assert!(a.is_over() && b.is_over());
-    assert_eq!((a.held(), b.held()), (0, 0));
+    assert_eq!((a.buffered_bytes(), b.buffered_bytes()), (0, 0));
 }
 
 /// Bytes of data in one network packet.
@@ -57,7 +57,7 @@ const PACKET_BYTES: usize = 1200;
 /// half.
 fn transfer(path: usize, loss: f64, reads: bool) -> (u64, f64) {
     let mut a = Flow::new(0);
-    let mut b = Flow::new(2 * FIRST_WINDOW);
+    let mut b = Flow::new(2 * INITIAL_WINDOW);
     let mut rng = StdRng::seed_from_u64(1);
     b.connected(a.open()).unwrap();
     a.receive(Frame::Ack(b.position())).unwrap();
@@ -71,12 +71,12 @@ fn transfer(path: usize, loss: f64, reads: bool) -> (u64, f64) {
 
     for now in 0..end {
         a.grow_windows(Duration::from_millis(now as u64), |_| true);
-        while a.room() > 0 {
-            a.push(Bytes::from(vec![0; a.room().min(MAX_DATA_BYTES)]));
+        while a.send_capacity() > 0 {
+            a.push(Bytes::from(vec![0; a.send_capacity().min(MAX_DATA_BYTES)]));
         }
         while a.has_frames() {
             let mut out = BytesMut::new();
-            a.fill(&mut out, PACKET_BYTES, false);
+            a.write_frames(&mut out, PACKET_BYTES, false);
             free_at = free_at.max(now * path) + out.len();
             // A lost packet arrives one round trip later, and delays those behind it.
             let again = if rng.random_bool(loss) { 85 } else { 0 };
@@ -85,7 +85,7 @@ fn transfer(path: usize, loss: f64, reads: bool) -> (u64, f64) {
         }
 
         let mut out = BytesMut::new();
-        b.fill(&mut out, MAX_DATA_BYTES, false);
+        b.write_frames(&mut out, MAX_DATA_BYTES, false);
         back.push_back((now + 40, out.freeze()));
         for (flow, wire, decoder) in [(&mut b, &mut there, 0), (&mut a, &mut back, 1)] {
             while let Some((_, mut bytes)) = wire.front().filter(|(at, _)| *at <= now).cloned() {
@@ -116,7 +116,7 @@ fn the_window_is_what_the_path_carries_and_not_much_more() {
         let (window, share) = transfer(path, 0.0, true);
         assert!((min..=max).contains(&window) && share > 0.9, "{path}: {window}, {share}");
     }
-    assert_eq!(transfer(12_500, 0.0, false).0, 2 * FIRST_WINDOW, "the program is what is slow");
+    assert_eq!(transfer(12_500, 0.0, false).0, 2 * INITIAL_WINDOW, "the program is what is slow");
 }
 
 #[test]
@@ -131,15 +131,15 @@ fn a_path_that_loses_packets_is_used() {
 fn without_memory_a_flow_goes_on_with_its_first_windows() {
     let (mut a, mut b) = joined();
     a.receive(Frame::Ack(Position { received: 0, limit: MAX_WINDOW })).unwrap();
-    a.push(Bytes::from(vec![0; a.room()]));
+    a.push(Bytes::from(vec![0; a.send_capacity()]));
     a.grow_windows(Duration::ZERO, |_| false);
-    assert_eq!((a.held() as u64, a.room()), (INITIAL_SEND_BUFFER_BYTES, 0));
+    assert_eq!((a.buffered_bytes() as u64, a.send_capacity()), (INITIAL_SEND_BUFFER_BYTES, 0));
     a.grow_windows(Duration::ZERO, |_| true);
-    assert_eq!(a.room() as u64, INITIAL_SEND_BUFFER_BYTES);
+    assert_eq!(a.send_capacity() as u64, INITIAL_SEND_BUFFER_BYTES);
     pass(&mut a, &mut b);
     b.consume(1000);
     pass(&mut b, &mut a);
-    assert!(a.room() as u64 > INITIAL_SEND_BUFFER_BYTES);
+    assert!(a.send_capacity() as u64 > INITIAL_SEND_BUFFER_BYTES);
 }
 
 #[test]
@@ -147,7 +147,7 @@ fn an_abort_reaches_the_other_end_on_the_next_connection_too() {
     let (mut a, mut b) = joined();
     a.push(Bytes::from_static(b"never read"));
     a.abort();
-    a.fill(&mut BytesMut::new(), 1 << 20, true);
+    a.write_frames(&mut BytesMut::new(), 1 << 20, true);
     assert!(!a.is_over());
     // The frames were lost with the connection.
     for flow in [&mut a, &mut b] {
@@ -174,7 +174,7 @@ fn a_peer_that_breaks_the_rules_is_found_out() {
     assert_eq!(a.receive(Frame::Fin), Err(Violation::Window));
     assert_eq!(a.receive(Frame::Data(Bytes::from_static(b"more"))), Err(Violation::Window));
     a.push(Bytes::from_static(b"12345"));
-    a.fill(&mut BytesMut::new(), 1 << 20, true);
+    a.write_frames(&mut BytesMut::new(), 1 << 20, true);
     a.receive(Frame::Ack(Position { received: 5, limit: 1 << 20 })).unwrap();
     a.disconnected();
     let forgot = Position { received: 2, limit: 0 };

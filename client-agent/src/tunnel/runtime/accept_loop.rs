@@ -41,7 +41,7 @@ impl AcceptLoop {
 
     /// Carries a connection unless the limits are reached.
     pub(super) fn spawn_flow(self: Arc<Self>, socket: TcpStream) {
-        let Some(place) = self.inner.flows.take(self.host.clone(), 1, MAX_FLOWS_PER_HOST, MAX_FLOWS) else {
+        let Some(place) = self.inner.flows.try_reserve(self.host.clone(), 1, MAX_FLOWS_PER_HOST, MAX_FLOWS) else {
             let text = format!("this agent carries {MAX_FLOWS_PER_HOST} connections to it, or {MAX_FLOWS} in all");
             self.metrics.refuse("limit", text);
             return reset(socket);

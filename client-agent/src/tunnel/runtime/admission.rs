@@ -86,7 +86,7 @@ struct Admission {
 impl Admission {
     async fn open(&self, request: Request) -> Result<Response, TransportError> {
         // Another gateway of this datacenter passes on a flow that it has admitted. Its own agent would name a service.
-        let is_gateway = |peer: &Peer| peer.is(Role::Gateway, &self.parts.datacenter);
+        let is_gateway = |peer: &Peer| peer.has_role(Role::Gateway, &self.parts.datacenter);
         if !request.headers().contains_key(tunnel::SERVICE)
             && request.extensions().get::<Peer>().is_some_and(is_gateway)
         {
@@ -138,7 +138,7 @@ impl Admission {
         let Some(permits) = &self.permits else { return Ok(None) };
         let named = head.headers.get(tunnel::SERVICE).map(|name| String::from_utf8_lossy(name.as_bytes()).into_owned());
         if let (None, Some(node)) = (&named, self.parts.rules.exempted(address, node, &members)) {
-            if self.warnings.lock().take(Instant::now().into_std()) {
+            if self.warnings.lock().try_acquire(Instant::now().into_std()) {
                 tracing::warn!(
                     node,
                     "an agent of an earlier release connects to other datacenters without a token; upgrade it, then set \"gateway.connect_without_token\" to false"

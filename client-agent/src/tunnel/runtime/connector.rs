@@ -93,14 +93,14 @@ struct Rates(HashMap<(String, String), Bucket>);
 impl Rates {
     fn take(&mut self, from: &str, service: &str, rate: usize) -> bool {
         let Ok(burst) = u32::try_from(rate) else { return true };
-        let rate = Rate::of(f64::from(burst), burst);
+        let rate = Rate::new(f64::from(burst), burst);
         if self.0.len() >= MAX_RATE_LIMITERS {
             // Resets all limiters, which grants each a burst of one second.
             self.0.clear();
         }
         let bucket = self.0.entry((from.to_owned(), service.to_owned())).or_insert_with(|| Bucket::new(rate));
-        bucket.set(rate);
-        bucket.take(Instant::now().into_std())
+        bucket.set_rate(rate);
+        bucket.try_acquire(Instant::now().into_std())
     }
 }
 
@@ -279,7 +279,7 @@ impl Connector {
             }
         }
 
-        if self.warnings.lock().take(Instant::now().into_std()) {
+        if self.warnings.lock().try_acquire(Instant::now().into_std()) {
             let service = instance.service.as_ref().map(|service| service.name.as_str());
             let address = endpoint.host.as_str();
             let port = endpoint.port;
@@ -306,7 +306,7 @@ impl Connector {
             let caller = if node.is_empty() { from.to_owned() } else { format!("{node} of {from}") };
             let full =
                 || (Refusal::Limit, format!("{caller} has reached its limit of {max_flows} connections to {service}"));
-            self.quotas.take(client, 1, max_flows, usize::MAX).ok_or_else(full)
+            self.quotas.try_reserve(client, 1, max_flows, usize::MAX).ok_or_else(full)
         };
         Ok([take("", limits.flows)?, take(&target.from_node, limits.flows_per_client)?])
     }

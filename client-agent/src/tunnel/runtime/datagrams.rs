@@ -148,7 +148,7 @@ impl AcceptLoop {
 
     /// Starts a session unless the limits are reached.
     fn spawn_session(self: Arc<Self>, local: Local) -> bool {
-        let Some(place) = self.inner.flows.take(self.host.clone(), 1, MAX_FLOWS_PER_HOST, MAX_FLOWS) else {
+        let Some(place) = self.inner.flows.try_reserve(self.host.clone(), 1, MAX_FLOWS_PER_HOST, MAX_FLOWS) else {
             self.metrics.refuse("limit", "too many connections are carried already".to_owned());
             return false;
         };

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use causeway_proto::channel::{Channel, Request, Response};
 use causeway_proto::member::Members;
-use causeway_proto::meta::{Meta, neighbour};
+use causeway_proto::meta::{Meta, direct_caller};
 use causeway_proto::rejection::Reason;
 use causeway_proto::tunnel;
 use causeway_util::tasks::Tasks;
@@ -96,16 +96,15 @@ pub(super) struct FlowServer {
 
 /// Accepts flows from other datacenters. Cheap to clone.
 #[derive(Clone)]
-// rename-later: TunnelServer
-pub struct Services(Arc<FlowServer>);
+pub struct TunnelServer(Arc<FlowServer>);
 
-impl std::fmt::Debug for Services {
+impl std::fmt::Debug for TunnelServer {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("TunnelServer")
     }
 }
 
-impl Services {
+impl TunnelServer {
     /// Starts without flows.
     pub fn start(parts: TunnelServerParts, stop: CancellationToken) -> Self {
         let TunnelServerParts { node, views, servers, members, registered } = parts;
@@ -158,7 +157,7 @@ impl FlowServer {
             _ => {}
         }
 
-        let Some(from) = Meta::read(request.headers()).from.map(|from| neighbour(&from).to_lowercase()) else {
+        let Some(from) = Meta::read(request.headers()).from.map(|from| direct_caller(&from).to_lowercase()) else {
             return Reason::Invalid.status("flows come from other datacenters").into_http();
         };
         if request.uri().path() == tunnel::END {

@@ -98,7 +98,7 @@ impl Program {
     /// Events to wait for; always includes errors.
     fn interest(&self, flow: &Flow) -> Interest {
         let mut interest = Interest::ERROR;
-        if !self.finished && flow.room() > 0 {
+        if !self.finished && flow.send_capacity() > 0 {
             interest |= Interest::READABLE;
         }
         if flow.has_inbox() {
@@ -131,7 +131,7 @@ impl Program {
             }
         }
 
-        let room = flow.room().min(MAX_BATCH_BYTES);
+        let room = flow.send_capacity().min(MAX_BATCH_BYTES);
         if !self.finished && room > 0 && (ready.is_readable() || ready.is_read_closed()) {
             let mut buffer = BytesMut::with_capacity(room);
             match self.socket.try_read_buf(&mut (&mut buffer).limit(room)) {
@@ -267,7 +267,7 @@ impl<C: Channels> FlowTask<C> {
             }
 
             let now = Instant::now();
-            last_use.update(now, self.flow.carried());
+            last_use.update(now, self.flow.bytes_carried());
             if next_channel.is_none() && (tunnel_stream.is_none() || self.channels.is_passive()) {
                 // If the other end opens the channels, it is told the position on arrival.
                 let at = if self.channels.is_passive() { Position::default() } else { self.flow.position() };
@@ -312,7 +312,7 @@ impl<C: Channels> FlowTask<C> {
                                 give_up_at = None;
                             }
                         }
-                        Err(Outcome::Refused(Refusal::Unknown, _)) if self.flow.forgotten() => {
+                        Err(Outcome::Refused(Refusal::Unknown, _)) if self.flow.peer_forgot() => {
                             // Only the program's remaining data is left to deliver.
                             if self.flow.is_over() {
                                 return aborted.unwrap_or(Outcome::Regular);
@@ -417,7 +417,7 @@ impl<C: Channels> FlowTask<C> {
     fn encode_frames(&mut self, flush_ack: bool) -> Bytes {
         let mut bytes =
             BytesMut::with_capacity(self.flow.sendable_bytes().min(MAX_BATCH_BYTES) + CONTROL_FRAME_RESERVE_BYTES);
-        self.flow.fill(&mut bytes, MAX_BATCH_BYTES, flush_ack);
+        self.flow.write_frames(&mut bytes, MAX_BATCH_BYTES, flush_ack);
         bytes.freeze()
     }
 

@@ -120,7 +120,9 @@ impl Permits {
             let was_allowed = matches!(*permit.verdict.borrow(), Verdict::Allowed);
             let verdict = match Box::pin(self.check_permission(&question)).await {
                 Ok(()) => Verdict::Allowed,
-                Err(status) if Reason::of(&status) == Reason::Denied => Verdict::Denied(status.message().to_owned()),
+                Err(status) if Reason::from_status(&status) == Reason::Denied => {
+                    Verdict::Denied(status.message().to_owned())
+                }
                 Err(_) if was_allowed => Verdict::Allowed,
                 Err(status) => Verdict::Unanswered(status),
             };

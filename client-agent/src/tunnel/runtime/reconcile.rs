@@ -52,7 +52,7 @@ impl Inner {
     fn connectable_ports(&self, host: &Host, remote: &RemoteHost, grants: &Grants) -> Option<ConnectablePorts> {
         match host.kind {
             Kind::Service => {
-                let own = match self.parts.views.look_service(&host.datacenter, &host.name) {
+                let own = match self.parts.views.cached_service(&host.datacenter, &host.name) {
                     Lookup::Warm(live) if live.up => instances::ports(&live.value),
                     Lookup::Warm(_) | Lookup::Failed(_) | Lookup::Cold => return None,
                 };

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::future::FutureExt;
 use tonic::body::Body;
 
-use super::flow_server::{FlowServer, Services};
+use super::flow_server::{FlowServer, TunnelServer};
 use super::tickets::{self, Ticket, hex};
 use super::tunnel_stream::{Incoming, TunnelStream, outgoing, refusal};
 use super::{GatewaysByName, LocalServices};
@@ -31,10 +31,9 @@ const REGISTER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for fetching a stream.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
 
-impl Services {
+impl TunnelServer {
     /// Registers this node for flows with the gateways of this datacenter.
-    // rename-later: register_with_gateways
-    pub fn offer_flows(&self, local: LocalServices, gateways: GatewaysByName) {
+    pub fn register_with_gateways(&self, local: LocalServices, gateways: GatewaysByName) {
         let server = self.server();
         server.tasks.spawn(server.clone().register_with_gateways(local, gateways));
     }

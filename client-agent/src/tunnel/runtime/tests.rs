@@ -174,7 +174,7 @@ async fn a_connection_outlives_its_channel_and_ends_with_its_export() {
         registered: Arc::new(|_| None),
     };
 
-    let services = Services::start(there, stop.clone());
+    let services = TunnelServer::start(there, stop.clone());
     let views = views_of("dc1", "dc2");
     let gateways = gateways(services.channel(), cut.clone());
     let local: Arc<Mutex<LocalPorts>> = Arc::default();
@@ -182,7 +182,7 @@ async fn a_connection_outlives_its_channel_and_ends_with_its_export() {
     local.lock().insert(port, vec![Ipv4Addr::LOCALHOST.into()]);
 
     let local_ports = local.clone();
-    let parts = Parts {
+    let parts = TunnelParts {
         views: views.clone(),
         channel: status,
         gateways,
@@ -198,7 +198,7 @@ async fn a_connection_outlives_its_channel_and_ends_with_its_export() {
 
     let Addressing::Virtual(at) = tunnel.decide(&host("db"), deadline).await else { panic!("{:?}", tunnel.list()) };
     assert_eq!(tunnel.decide(&host("web"), deadline).await, Addressing::Direct, "not exported");
-    assert_eq!(tunnel.look("dc9", Kind::Service, "db"), Some(Addressing::Direct), "by a route");
+    assert_eq!(tunnel.cached_addressing("dc9", Kind::Service, "db"), Some(Addressing::Direct), "by a route");
 
     let mut socket = TcpStream::connect((at, port)).await.unwrap();
     let sent: Vec<u8> = (0..3_000_000_u32).map(|n| (n.wrapping_mul(2_654_435_761) >> 24) as u8).collect();
@@ -286,7 +286,7 @@ async fn a_connection_outlives_its_channel_and_ends_with_its_export() {
     servers.exported.store(false, Ordering::SeqCst);
     let end = timeout(TEST_TIMEOUT, socket.read_u8()).await.unwrap().unwrap_err();
     assert_eq!(end.kind(), ErrorKind::ConnectionReset);
-    until(&tunnel, async || tunnel.look("dc2", Kind::Service, "db") == Some(Addressing::Direct)).await;
+    until(&tunnel, async || tunnel.cached_addressing("dc2", Kind::Service, "db") == Some(Addressing::Direct)).await;
     // The listener's own task closes it, which may be after the name has its real address again.
     let is_refused = |error: std::io::Error| error.kind() == ErrorKind::ConnectionRefused;
     until(&tunnel, async || TcpStream::connect((at, port)).await.is_err_and(is_refused)).await;
@@ -299,7 +299,7 @@ async fn nothing_is_known_of_a_datacenter_that_never_said_what_it_exports() {
     let servers = Servers::default();
     let fake = Fake::new();
     servers.silent.store(true, Ordering::SeqCst);
-    let parts = Parts {
+    let parts = TunnelParts {
         views: Views::start(fake.channel(), "dc1".to_owned(), views::Limits::default(), stop.clone()),
         channel: Channel::new(StatusServer::new(servers.clone())),
         gateways: Arc::new(Vec::new),
@@ -344,7 +344,7 @@ async fn of_two_names_with_one_address_the_second_keeps_its_real_one() {
         views.live_service("dc2", name, deadline).await.unwrap();
     }
 
-    let parts = Parts {
+    let parts = TunnelParts {
         views,
         channel: Channel::new(StatusServer::new(servers)),
         gateways: Arc::new(Vec::new),
@@ -386,7 +386,7 @@ async fn a_flow_that_is_opened_twice_connects_once() {
         members: members(),
         registered: Arc::new(|_| None),
     };
-    let services = Services::start(parts, stop.clone());
+    let services = TunnelServer::start(parts, stop.clone());
     let channel = gateways(services.channel(), Arc::new(watch::Sender::new(0)))().remove(0);
     let target = Target { service: "db".to_owned(), port: u32::from(port), ..Target::default() };
     let first = Frame::Open(FlowId([3; 16]), target, Position::default());
@@ -427,7 +427,7 @@ async fn whoever_may_not_connect_learns_nothing_and_makes_no_metrics() {
         registered: Arc::new(|_| None),
     };
 
-    let services = Services::start(parts, stop.clone());
+    let services = TunnelServer::start(parts, stop.clone());
     let channel = gateways(services.channel(), Arc::new(watch::Sender::new(0)))().remove(0);
     let refused = async |first: Frame| {
         let mut tunnel_stream = TunnelStream::open(&channel, "dc2", "db", &first);

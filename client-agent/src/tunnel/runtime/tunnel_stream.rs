@@ -108,7 +108,7 @@ pub(super) fn refusal(headers: &http::HeaderMap) -> Option<Status> {
 /// Classifies a status. Gateways of older releases and unknown datacenters are permanent failures.
 fn lost(status: &Status) -> ChannelError {
     let text = status.message().to_owned();
-    match Reason::of(status) {
+    match Reason::from_status(status) {
         _ if status.code() == tonic::Code::Unimplemented => {
             ChannelError::Refused(format!("a gateway on the way is of a release that carries no connections: {text}"))
         }

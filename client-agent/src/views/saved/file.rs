@@ -87,7 +87,7 @@ impl SavedFile {
         }
     }
 
-    /// Version of the agent's token, for [`SavedFile::learn`].
+    /// Version of the agent's token, for [`SavedFile::insert`].
     pub(in crate::views) fn token_version(&self) -> u64 {
         self.token_version.load(Ordering::Acquire)
     }
@@ -116,7 +116,7 @@ impl SavedFile {
     }
 
     /// Saves the content of a view, unless the token changed since it was opened. `age`: time since it was known to be current.
-    pub(in crate::views) fn learn(
+    pub(in crate::views) fn insert(
         &self,
         kind: TopicKind,
         key: &str,
@@ -130,7 +130,7 @@ impl SavedFile {
         let mut state = self.lock();
         // Compared under the lock, under which the version changes.
         if token_version == self.token_version() {
-            state.saved.learn(SavedView { kind: kind.into(), key: key.to_owned(), heard_unix_ms, event, permissions });
+            state.saved.insert(SavedView { kind: kind.into(), key: key.to_owned(), heard_unix_ms, event, permissions });
         }
     }
 
@@ -170,7 +170,7 @@ mod tests {
         let is_saved_after = |token_version| {
             let kind = TopicKind::ServiceHealth;
             let content = ServiceContent::to_snapshot(&ServiceView::default());
-            saved.learn(kind, "dc2/web", 7, Duration::ZERO, content, Reader { token_version, permissions: 0 });
+            saved.insert(kind, "dc2/web", 7, Duration::ZERO, content, Reader { token_version, permissions: 0 });
             saved.recall(kind, "dc2/web", Duration::from_secs(3600)).is_some()
         };
         saved.set_token(Some("old"));
@@ -189,7 +189,7 @@ mod tests {
         let saved = SavedFile::default();
         saved.open(path.clone(), None);
         let content = ServiceContent::to_snapshot(&ServiceView::default());
-        saved.learn(
+        saved.insert(
             TopicKind::ServiceHealth,
             "dc2/web",
             7,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use causeway_proto::meta::{self, ResponseMeta, Consistency, Meta};
+use causeway_proto::meta::{self, Consistency, Meta, ResponseMeta};
 use causeway_proto::rejection::{self, Reason};
 use causeway_proto::trace::Trace;
 use causeway_proto::view::SubscribeRequest;
@@ -16,7 +16,7 @@ use tokio::time::{sleep, timeout};
 use tracing::Instrument;
 
 use super::super::table::Slot;
-use super::super::view::{BEHIND, Effect, Machine, SILENCE, Violation, backoff};
+use super::super::view::{Effect, Machine, STALE_THRESHOLD, STREAM_TIMEOUT, Violation, backoff};
 use super::super::{MAX_MESSAGE_BYTES, ViewError};
 use super::outage::{MAX_RETRY_INTERVAL, Outage};
 use super::token::recheck;
@@ -94,7 +94,7 @@ pub(super) async fn run_view<C: Topic>(
         }
 
         // Only the first stream belongs to the trace of that lookup.
-        let trace = trace.take().unwrap_or_else(|| Trace::begin(rand::random(), rand::random())).child(rand::random());
+        let trace = trace.take().unwrap_or_else(|| Trace::new(rand::random(), rand::random())).child(rand::random());
         let id = trace.id();
         let own = trace.span();
         let span =
@@ -133,7 +133,7 @@ pub(super) async fn run_view<C: Topic>(
 
         let (error, removed) = match end {
             StreamEnd::Absent => {
-                inner.absences.lock().learn(Instant::now(), &fact_key::<C>(&key), machine.state().index, ABSENCE_TTL);
+                inner.absences.lock().insert(Instant::now(), &fact_key::<C>(&key), machine.state().index, ABSENCE_TTL);
                 inner.saved.forget(C::KIND, &key);
                 C::table(&inner).remove(&key, &slot);
                 // Invalidates responses that were cached from this view.
@@ -152,7 +152,7 @@ pub(super) async fn run_view<C: Topic>(
         }
         let is_outage = is_remote && matches!(error.reason(), Reason::Unreachable | Reason::Deadline);
         // If a gateway had a newer copy of this view, it may have those of the others. The same copy again changes nothing.
-        let is_newer = age_before.saturating_sub(age_then(&machine)) > BEHIND;
+        let is_newer = age_before.saturating_sub(age_then(&machine)) > STALE_THRESHOLD;
         if let Some(outage) = outage.take_if(|_| !is_outage || is_newer) {
             outage.answered();
         }
@@ -165,15 +165,15 @@ pub(super) async fn run_view<C: Topic>(
         let is_permanent = match &error {
             ViewError::Denied => true,
             // Without a valid token, content is served only as long as its stream is up.
-            _ if !token.may_read_copies() && machine.is_whole() => true,
-            ViewError::NoPath(_) => removed || !machine.is_whole() || last_event_at.elapsed() > NO_PATH_TIMEOUT,
-            ViewError::Unreachable(_) => !machine.is_whole(),
-            _ => !machine.is_whole() && started.elapsed() > FIRST_SNAPSHOT_TIMEOUT,
+            _ if !token.may_read_copies() && machine.has_content() => true,
+            ViewError::NoPath(_) => removed || !machine.has_content() || last_event_at.elapsed() > NO_PATH_TIMEOUT,
+            ViewError::Unreachable(_) => !machine.has_content(),
+            _ => !machine.has_content() && started.elapsed() > FIRST_SNAPSHOT_TIMEOUT,
         };
         if is_permanent {
             let whole_dc = matches!(error, ViewError::NoPath(_) | ViewError::Unreachable(_));
             let name = if whole_dc { dc.clone() } else { fact_key::<C>(&key) };
-            inner.failures.lock().learn(Instant::now(), &name, error.clone(), FAILURE_TTL);
+            inner.failures.lock().insert(Instant::now(), &name, error.clone(), FAILURE_TTL);
             C::table(&inner).remove(&key, &slot);
             slot.fail(error);
             return;
@@ -190,7 +190,7 @@ pub(super) async fn run_view<C: Topic>(
         };
 
         // A view without content does not queue, since a lookup waits for it.
-        let queue = (is_outage && machine.is_whole()).then(|| &*outage.get_or_insert_with(|| inner.outages.of(&dc)));
+        let queue = (is_outage && machine.has_content()).then(|| &*outage.get_or_insert_with(|| inner.outages.of(&dc)));
         let retry = async {
             match queue {
                 Some(outage) => outage.wait(delay, rand::random()).await,
@@ -243,7 +243,7 @@ async fn follow_stream<C: Topic>(
     let requested_at = boot_clock::now();
     let mut stream = match timeout(SUBSCRIBE_TIMEOUT, subscribe).await {
         // The process was paused: the response, and the snapshot behind it, may be as old as the request.
-        Ok(Ok(_)) if boot_clock::now().saturating_duration_since(requested_at) >= SILENCE => {
+        Ok(Ok(_)) if boot_clock::now().saturating_duration_since(requested_at) >= STREAM_TIMEOUT => {
             return StreamEnd::Broken(ViewError::Deadline);
         }
         Ok(Ok(response)) => {
@@ -252,7 +252,7 @@ async fn follow_stream<C: Topic>(
             if let Some(outage) = outage.take_if(|_| age.is_zero()) {
                 outage.answered();
             }
-            machine.opened(boot_clock::now(), age, ResponseMeta::of(&response).last_contact);
+            machine.opened(boot_clock::now(), age, ResponseMeta::from_response(&response).last_contact);
             response.into_inner()
         }
         Ok(Err(status)) => {
@@ -267,12 +267,12 @@ async fn follow_stream<C: Topic>(
     };
 
     loop {
-        let mut event = timeout(BEHIND, stream.message()).await;
+        let mut event = timeout(STALE_THRESHOLD, stream.message()).await;
         if event.is_err() {
             if machine.silent() == Effect::Publish {
                 slot.publish(machine.state());
             }
-            event = timeout(SILENCE.saturating_sub(BEHIND), stream.message()).await;
+            event = timeout(STREAM_TIMEOUT.saturating_sub(STALE_THRESHOLD), stream.message()).await;
         }
 
         let event = match event {
@@ -291,12 +291,12 @@ async fn follow_stream<C: Topic>(
         };
 
         // A stream that ends soon after its snapshot does not make the next one come sooner.
-        if now.saturating_duration_since(requested_at) >= 2 * SILENCE {
+        if now.saturating_duration_since(requested_at) >= 2 * STREAM_TIMEOUT {
             *attempt = 0;
         }
 
         // Before the content is published, so that readers take it for current.
-        slot.view_version.hear(now);
+        slot.view_version.record_event(now);
         if effect == Effect::Publish {
             let state = machine.state();
             let absent = machine.is_absent();

@@ -58,7 +58,7 @@ impl Outage {
             let mut turns = self.turns.lock().await;
             sleep_until(turns.next).await;
             turns.taken = turns.taken.saturating_add(1);
-            turns.next = Instant::now() + backoff::pause(MIN_RETRY_INTERVAL, MAX_RETRY_INTERVAL, turns.taken, jitter);
+            turns.next = Instant::now() + backoff::delay(MIN_RETRY_INTERVAL, MAX_RETRY_INTERVAL, turns.taken, jitter);
         };
         tokio::select! {
             biased;

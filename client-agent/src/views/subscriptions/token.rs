@@ -57,7 +57,7 @@ impl Views {
 /// Checks the content of a view after its token has changed. `false`: it must not be served any more.
 pub(super) fn recheck<C: Topic>(token: &TokenState, dc: &str, slot: &Slot<C::Value>, machine: &Machine<C>) -> bool {
     let content = || machine.state().value.map(|seen| C::to_snapshot(&seen));
-    let is_allowed = !machine.is_whole() || token.may_read_copy(dc, slot.reader().permissions, content);
+    let is_allowed = !machine.has_content() || token.may_read_copy(dc, slot.reader().permissions, content);
     if is_allowed && let Some(version) = token.version() {
         slot.set_permissions(version);
     }

@@ -16,9 +16,9 @@ impl Views {
         let inner = &*self.0;
         let now = Instant::now();
         let key = key(&inner.datacenter, &service.to_lowercase());
-        inner.written.lock().learn(now, &key, index, WRITE_INDEX_TTL);
+        inner.written.lock().insert(now, &key, index, WRITE_INDEX_TTL);
         // Ends a cached absence of the service.
-        inner.absences.lock().learn(now, &key, index, Duration::ZERO);
+        inner.absences.lock().insert(now, &key, index, Duration::ZERO);
     }
 
     /// Waits until the open views of these services include the writes recorded by [`Views::record_write`].

@@ -31,7 +31,7 @@ fn snapshot_then_deltas() {
     let t = Instant::now();
     let mut m = Machine::<ServiceContent>::new();
     assert_eq!(m.handle(t, event(5, true, false, upsert("a", 1))), Ok(Effect::Quiet));
-    assert!(!m.is_whole());
+    assert!(!m.has_content());
     assert_eq!(m.handle(t, event(5, false, true, upsert("b", 2))), Ok(Effect::Publish));
     assert_eq!(ports(&m), [1, 2]);
     assert_eq!(m.handle(t, event(6, false, false, upsert("a", 3))), Ok(Effect::Publish));
@@ -119,7 +119,7 @@ fn content_that_is_old_from_the_start_says_so() {
     let mut m = Machine::<NodeContent>::new();
     m.opened(t, old, Duration::ZERO);
     assert_eq!(m.handle(t, event(5, true, true, Change::Node(NodeChange { node: None }))), Ok(Effect::Quiet));
-    assert!(!m.is_whole() && !m.is_absent(), "there may be one now");
+    assert!(!m.has_content() && !m.is_absent(), "there may be one now");
 }
 
 /// The first lookup is answered from the snapshot, before a heartbeat is read.
@@ -162,7 +162,7 @@ fn events_that_waited_through_a_pause_confirm_nothing() {
     m.opened(t, Duration::ZERO, Duration::ZERO);
     assert_eq!(m.handle(woken, event(5, true, true, upsert("a", 1))), Err(Violation::Late));
     m.broken(Violation::Late.reason());
-    assert!(!m.is_whole());
+    assert!(!m.has_content());
     m.opened(t, Duration::ZERO, Duration::ZERO);
     m.handle(t, event(5, true, true, upsert("a", 1))).unwrap();
     let beat = event(5, false, false, Change::Heartbeat(Heartbeat::default()));

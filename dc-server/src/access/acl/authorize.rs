@@ -636,7 +636,7 @@ pub fn filter_instances(authorizer: &Authorizer, instances: &mut Vec<ServiceHeal
         instance.node.as_ref().is_some_and(|of| authorizer.node(&of.name, Access::Read))
             && instance.service.as_ref().is_some_and(|of| authorizer.service(&of.name, Access::Read))
     };
-    !authorizer.is_everything() && retain(instances, sees)
+    !authorizer.allows_everything() && retain(instances, sees)
 }
 
 /// Filters one message of a response (without prefix), and returns whether anything was removed.

@@ -19,8 +19,7 @@ impl Clock {
     }
 
     /// Unix time in nanoseconds: the system clock or, if that was set back, the time it would show.
-    // rename-later: unix_ns
-    pub fn tell(&mut self, wall_ns: u64, now: Instant) -> u64 {
+    pub fn unix_ns(&mut self, wall_ns: u64, now: Instant) -> u64 {
         let passed = now.saturating_duration_since(self.at);
         let projected_ns = self.reported_ns.saturating_add(u64::try_from(passed.as_nanos()).unwrap_or(u64::MAX));
         // A difference below one percent means that the clock is being slewed (corrected gradually).
@@ -44,14 +43,14 @@ mod tests {
         let start = Instant::now();
         let at = |s: u64| start + Duration::from_secs(s);
         let mut clock = Clock::new(1000 * S, start);
-        assert_eq!(clock.tell(1010 * S, at(10)), 1010 * S);
+        assert_eq!(clock.unix_ns(1010 * S, at(10)), 1010 * S);
         // An hour back: a token that expires at 1020 still does so on time.
-        assert_eq!(clock.tell(10 * S, at(15)), 1015 * S);
-        assert_eq!(clock.tell(16 * S, at(21)), 1021 * S);
+        assert_eq!(clock.unix_ns(10 * S, at(15)), 1015 * S);
+        assert_eq!(clock.unix_ns(16 * S, at(21)), 1021 * S);
         // Corrected, and ahead.
-        assert_eq!(clock.tell(1030 * S, at(30)), 1030 * S);
-        assert_eq!(clock.tell(5000 * S, at(31)), 5000 * S);
-        assert_eq!(clock.tell(1032 * S, at(32)), 5001 * S, "what was told holds");
+        assert_eq!(clock.unix_ns(1030 * S, at(30)), 1030 * S);
+        assert_eq!(clock.unix_ns(5000 * S, at(31)), 5000 * S);
+        assert_eq!(clock.unix_ns(1032 * S, at(32)), 5001 * S, "what was told holds");
     }
 
     #[test]
@@ -60,7 +59,7 @@ mod tests {
         let mut clock = Clock::new(0, start);
         let mut last = 0;
         for s in 1..1000 {
-            let now = clock.tell(s * (S - S / 1000), start + Duration::from_secs(s));
+            let now = clock.unix_ns(s * (S - S / 1000), start + Duration::from_secs(s));
             assert!(now >= last && now <= s * S, "{s}: {now}");
             last = now;
         }

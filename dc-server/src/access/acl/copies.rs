@@ -14,8 +14,7 @@ use causeway_proto::acl::{Item, Ref, Token};
 use crate::store::{State, acl_reference, same_acl};
 
 /// The copy of a token for another datacenter. `secret`: whether it includes the secret.
-// rename-later: copy_for_datacenter
-pub fn given(token: Token, to: &str, secret: bool) -> Token {
+pub fn copy_for_datacenter(token: Token, to: &str, secret: bool) -> Token {
     let derived = match token.secret_id.as_str() {
         "" => Vec::new(),
         secret => DerivedToken::new(secret, to).as_bytes().to_vec(),
@@ -26,8 +25,7 @@ pub fn given(token: Token, to: &str, secret: bool) -> Token {
 
 /// Whether the copies here contain secrets, as made by an earlier release. They are kept until an operator raises the feature
 /// level or the primary stops sending secrets: earlier releases cannot read the new form, which would prevent a downgrade.
-// rename-later: have_legacy_secrets
-pub fn are_as_before(state: &State) -> bool {
+pub fn have_legacy_secrets(state: &State) -> bool {
     state.is_for_first_release() && state.acl_tokens().any(|token| !token.local && !token.secret_id.is_empty())
 }
 
@@ -160,18 +158,18 @@ mod tests {
     #[test]
     fn copies_hold_no_secret_and_are_found_by_it() {
         let secret = "9f2b7c1e-0000-4000-8000-000000000001";
-        let of_this_release = given(token("a", secret), "dc2", false);
+        let of_this_release = copy_for_datacenter(token("a", secret), "dc2", false);
         assert_eq!(of_this_release.secret_id, "");
         for theirs in [of_this_release.clone(), token("a", secret)] {
             let store = Store::of("dc2");
             // The copy of an earlier release is replaced.
             apply(&store, vec![item(Token { origin: "dc1".into(), ..token("a", secret) })]);
-            assert!(are_as_before(&store.state()));
+            assert!(have_legacy_secrets(&store.state()));
             let (gone, set) = changes("dc1", HERE, &all(&store.state()), &[item(theirs.clone())]);
             assert!(gone.is_empty() && set.len() == 1 && !format!("{set:?}").contains(secret));
             apply(&store, set);
             let state = store.state();
-            assert!(!are_as_before(&state));
+            assert!(!have_legacy_secrets(&state));
             assert_eq!(state.acl_by_secret(secret).unwrap().accessor_id, "a");
             assert!(state.acl_by_secret("another").is_none());
             assert_eq!(changes("dc1", HERE, &all(&state), &[item(theirs)]), (vec![], vec![]));
@@ -192,11 +190,12 @@ mod tests {
     /// After a takeover by force the new primary only has keys derived for itself.
     #[test]
     fn a_primary_without_secrets_takes_no_token_away() {
-        let ours = given(token("a", "s"), "dc3", false);
+        let ours = copy_for_datacenter(token("a", "s"), "dc3", false);
         let store = Store::of("dc3");
         apply(&store, vec![item(Token { origin: "dc1".into(), ..ours.clone() })]);
-        let copy = given(token("a", "s"), "dc2", false);
-        let theirs = [item(given(copy, "dc3", false)), item(given(token("new", "n"), "dc3", false))];
+        let copy = copy_for_datacenter(token("a", "s"), "dc2", false);
+        let theirs =
+            [item(copy_for_datacenter(copy, "dc3", false)), item(copy_for_datacenter(token("new", "n"), "dc3", false))];
         let (gone, set) = changes("dc2", TokenCopy::Derived("dc3"), &all(&store.state()), &theirs);
         assert!(gone.is_empty());
         apply(&store, set);
@@ -210,8 +209,8 @@ mod tests {
     #[test]
     fn the_next_primary_gets_secrets_and_keeps_them() {
         let store = Store::of("dc2");
-        apply(&store, vec![item(Token { origin: "dc1".into(), ..given(token("a", "s"), "dc2", false) })]);
-        let theirs = [item(given(token("a", "s"), "dc2", true))];
+        apply(&store, vec![item(Token { origin: "dc1".into(), ..copy_for_datacenter(token("a", "s"), "dc2", false) })]);
+        let theirs = [item(copy_for_datacenter(token("a", "s"), "dc2", true))];
         let (_, set) = changes("dc1", TokenCopy::Secret, &all(&store.state()), &theirs);
         apply(&store, set);
         assert_eq!(store.state().acl_by_secret("s").unwrap().secret_id, "s");

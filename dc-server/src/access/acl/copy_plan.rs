@@ -63,7 +63,7 @@ impl CopyPlan {
         }
 
         // The log may refuse these until its feature level is raised, which must not hold up the others.
-        plan.set.sort_by_key(feature::grants_more);
+        plan.set.sort_by_key(feature::needs_feature_level_3);
         plan
     }
 

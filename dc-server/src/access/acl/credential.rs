@@ -54,7 +54,7 @@ mod tests {
     #[test]
     fn derived_tokens_are_for_other_datacenters() {
         let derived = DerivedToken::new("s", "dc1");
-        let text = derived.text();
+        let text = derived.to_text();
         assert_eq!(Credential::new(Some(&text), true), Credential::Derived(derived));
         assert_eq!(Credential::new(Some(&text), false), Credential::Secret(&text));
         assert_eq!(Credential::new(Some("s"), true), Credential::Secret("s"), "an older release shows the secret");

@@ -48,7 +48,7 @@ impl Acls {
             async move {
                 if !request.headers().contains_key(TOKEN)
                     && Meta::read(request.headers()).datacenter.is_some_and(|to| acls.is_primary(&to))
-                    && let Some(secret) = acls.settings().tokens.of(TokenKind::Replication)
+                    && let Some(secret) = acls.settings().tokens.get(TokenKind::Replication)
                     && let Ok(mut value) = HeaderValue::from_str(&secret)
                 {
                     value.set_sensitive(true);

@@ -54,7 +54,7 @@ pub(crate) fn now_ns() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let wall = u64::try_from(since.as_nanos()).unwrap_or(u64::MAX);
     let now = Instant::now();
-    CLOCK.lock().get_or_insert_with(|| Clock::new(wall, now)).tell(wall, now)
+    CLOCK.lock().get_or_insert_with(|| Clock::new(wall, now)).unix_ns(wall, now)
 }
 
 /// Unix time in milliseconds.
@@ -198,7 +198,7 @@ impl Acls {
     pub(crate) fn with_term(&self, change: Change) -> Result<Change, Status> {
         let state = self.0.store.state();
         if !change.copied
-            && change.seat.is_none()
+            && change.primary_record.is_none()
             && let Some(primary) = self.primary_of(&state)
             && state.acl_is_for_all(&change)
         {
@@ -273,7 +273,7 @@ impl Acls {
     pub(super) async fn may_be_valid(&self, secret: &str) -> bool {
         let began = Instant::now();
         match self.resolve(Credential::Secret(secret)).await {
-            Err(status) if Reason::of(&status) == Reason::Denied => {}
+            Err(status) if Reason::from_status(&status) == Reason::Denied => {}
             _ => return true,
         }
         let key = DerivedToken::new(secret, &self.0.datacenter);
@@ -350,7 +350,7 @@ impl Acls {
                 secret => DerivedToken::new(secret, own),
             };
             // The gateway there derives a key from it again, as from any token.
-            Some(DerivedToken::new(&derived.lent(to).text(), own))
+            Some(DerivedToken::new(&derived.for_prepared_queries_of(to).to_text(), own))
         })
     }
 
@@ -382,7 +382,8 @@ impl Acls {
 
     /// The identity of anonymous callers if there is no anonymous token yet.
     fn anonymous(&self) -> Arc<Identity> {
-        let authorizer = Arc::new(Authorizer::new(&Ruleset::default(), self.0.settings.default).of_token(ANONYMOUS));
+        let authorizer =
+            Arc::new(Authorizer::new(&Ruleset::default(), self.0.settings.default).with_accessor(ANONYMOUS));
         Arc::new(Identity {
             accessor: ANONYMOUS.to_owned(),
             local: false,
@@ -425,7 +426,7 @@ impl Acls {
         let (token, request) = match credential {
             Credential::Secret(secret) => (secret.to_owned(), ResolveRequest::default()),
             // An older release looks up the call's token, and will not find this one.
-            _ => (key.text(), ResolveRequest { derived: key.as_bytes().to_vec(), ..ResolveRequest::default() }),
+            _ => (key.to_text(), ResolveRequest { derived: key.as_bytes().to_vec(), ..ResolveRequest::default() }),
         };
         let meta = Meta { datacenter: Some(primary.to_owned()), token: Some(token), hops: 1, ..Meta::default() };
         let gateways = &inner.gateways;
@@ -437,7 +438,7 @@ impl Acls {
                 self.cache(key, index, identity.clone());
                 identity.ok_or_else(not_found)
             }
-            Err(status) if Reason::of(&status) == Reason::Denied => {
+            Err(status) if Reason::from_status(&status) == Reason::Denied => {
                 self.cache(key, index, None);
                 Err(not_found())
             }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use causeway_proto::access::{DefaultPolicy, DerivedToken, NOT_FOUND};
 use causeway_proto::acl::acl_client::AclClient;
 use causeway_proto::acl::{ReplicationRequest, ResolveReply, ResolveRequest};
-use causeway_proto::meta::{Meta, neighbour};
+use causeway_proto::meta::{Meta, direct_caller};
 use causeway_proto::rejection::Reason;
 use parking_lot::{Mutex, MutexGuard};
 use tonic::Status;
@@ -51,7 +51,7 @@ impl Tokens {
             Credential::Secret(secret) => Some(DerivedToken::new(secret, &self.settings.datacenter)),
             Credential::Derived(derived) => Some(derived),
         };
-        let caller = || neighbour(call.from.as_deref().unwrap_or_default()).to_ascii_lowercase();
+        let caller = || direct_caller(call.from.as_deref().unwrap_or_default()).to_ascii_lowercase();
         let key = (self.settings.primary.clone().unwrap_or_else(caller), token);
 
         let is_valid = |caller: &Caller| {
@@ -76,7 +76,7 @@ impl Tokens {
                 cache.insert(key, (Instant::now(), caller.clone()));
                 Ok(caller)
             }
-            Err(status) if Reason::of(&status) == Reason::Denied => {
+            Err(status) if Reason::from_status(&status) == Reason::Denied => {
                 self.cache().remove(&key);
                 Err(Reason::Denied.status(NOT_FOUND))
             }
@@ -99,7 +99,7 @@ impl Tokens {
     /// Asks a datacenter, and then the primary that it names, since a secondary lacks the secrets from which keys are derived.
     async fn look_up(&self, first: &str, token: Option<DerivedToken>) -> Result<Caller, Status> {
         let reply = match self.resolve_at(first, token).await {
-            Err(unknown) if Reason::of(&unknown) == Reason::Denied => {
+            Err(unknown) if Reason::from_status(&unknown) == Reason::Denied => {
                 let mut client = AclClient::new(self.settings.gateway.clone());
                 let primary = client.replication(to(first).request(ReplicationRequest {})).await?.into_inner().primary;
                 if primary.is_empty() || primary == first {
@@ -120,7 +120,7 @@ impl Tokens {
 
     async fn resolve_at(&self, datacenter: &str, token: Option<DerivedToken>) -> Result<ResolveReply, Status> {
         // Release 0.1.0 ignores `derived`. It then fails to find the call's token, instead of answering for the anonymous one.
-        let meta = Meta { token: token.map(|token| token.text()), ..to(datacenter) };
+        let meta = Meta { token: token.map(|token| token.to_text()), ..to(datacenter) };
         let derived = token.map(|token| token.as_bytes().to_vec()).unwrap_or_default();
         let request = ResolveRequest { derived, ..ResolveRequest::default() };
         Ok(AclClient::new(self.settings.gateway.clone()).resolve(meta.request(request)).await?.into_inner())

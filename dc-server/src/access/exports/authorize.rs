@@ -15,7 +15,7 @@ use causeway_proto::journal::ChangesReply;
 use causeway_proto::journal::change::Change as What;
 use causeway_proto::keyring::{OperateRequest, Verb};
 use causeway_proto::kv;
-use causeway_proto::method::{RENEW, SITES};
+use causeway_proto::method::{LIST_DATACENTERS, RENEW};
 use causeway_proto::query::{ExecuteRemoteRequest, ExecuteReply, ExplainReply, PreparedQuery, QueriesReply};
 use causeway_proto::rejection::{Reason, not_exported as denied};
 use causeway_proto::status::ReplicationReply;
@@ -115,7 +115,7 @@ fn rule(path: &str) -> Option<(Family, Rule)> {
         // Authorised by the key of the certificate.
         return Some((Family::Status, Rule::Open));
     }
-    if path == SITES {
+    if path == LIST_DATACENTERS {
         return Some((Family::Status, Rule::Status));
     }
 

@@ -46,7 +46,7 @@ fn texts(all: &[&str]) -> Vec<String> {
 /// The policies, in the order of the table's columns, each granted to dc2 only.
 fn policies() -> Vec<(&'static str, Policy)> {
     let rule = |services: &[&str], kv: &[&str], write, methods: &[Family]| Rule {
-        site: "dc2".into(),
+        datacenter: "dc2".into(),
         services: texts(services),
         kv: texts(kv),
         sessions: false,
@@ -140,7 +140,7 @@ fn rows() -> Vec<(&'static str, bytes::Bytes, &'static str)> {
         ("keyring.v1.Keyrings/Replace", body(&keyring::ReplaceRequest::default()), "ddddddddd"),
         ("keyring.v1.Keyrings/Rotate", body(&keyring::RotateRequest::default()), "ddddddddd"),
         ("federation.v1.Directory/Renew", body(&federation::RenewRequest::default()), "ppppppppp"),
-        ("federation.v1.Directory/Sites", body(&federation::SitesRequest::default()), "pdddddddd"),
+        ("federation.v1.Directory/Sites", body(&federation::DirectoryRequest::default()), "pdddddddd"),
         ("kv.v1.Kv/Apply", put("shared/a", kv::Verb::Set), "pdddddpdd"),
         ("kv.v1.Kv/Apply", put("shared/", kv::Verb::DeleteTree), "pdddddpdd"),
         ("kv.v1.Kv/Apply", put("", kv::Verb::DeleteTree), "pdddddddd"),
@@ -206,7 +206,7 @@ fn outcome(path: &str, rights: &Rights, request: &bytes::Bytes, store: &Store) -
             'b'
         }
         Err(status) => {
-            assert_eq!(Reason::of(&status), Reason::Denied, "{path}: {status:?}");
+            assert_eq!(Reason::from_status(&status), Reason::Denied, "{path}: {status:?}");
             assert!(status.message().starts_with("Permission denied"), "Consul's words first: {}", status.message());
             'd'
         }
@@ -246,7 +246,7 @@ fn no_method_is_forgotten() {
     let covered: Vec<String> = rows().iter().map(|(method, ..)| format!("/causeway.{method}")).collect();
     let open = Policy::default().rights("dc2", "dc1");
     for row in TABLE {
-        if row.crosses {
+        if row.is_cross_datacenter {
             assert!(covered.iter().any(|path| path == row.path), "{} crosses and is in no row", row.path);
         } else {
             assert!(
@@ -255,7 +255,7 @@ fn no_method_is_forgotten() {
                 row.path
             );
         }
-        assert!(!row.crosses || !matches!(row.kind, Kind::Servers | Kind::Gateways), "{}", row.path);
+        assert!(!row.is_cross_datacenter || !matches!(row.kind, Kind::Servers | Kind::Gateways), "{}", row.path);
     }
     for path in ["/causeway.kv.v1.Kv/New", "/other.v1.X/Y", "", "/causeway.v1."] {
         assert!(authorize(path, &open, &body(&status::StatsRequest {}), &store.state()).is_err(), "{path}");
@@ -265,7 +265,7 @@ fn no_method_is_forgotten() {
 #[test]
 fn events_alone_can_be_granted() {
     let rule = |services: &[&str], write: bool, methods: &[Family]| Rule {
-        site: "dc2".into(),
+        datacenter: "dc2".into(),
         services: texts(services),
         read: !write,
         write,
@@ -331,7 +331,7 @@ fn ruling_is_granted_by_name() {
             let methods = vec![family];
             Policy {
                 rules: Some(vec![Rule {
-                    site: "dc2".into(),
+                    datacenter: "dc2".into(),
                     services: texts(&["*"]),
                     read: !write,
                     write,
@@ -371,7 +371,7 @@ fn what_cannot_be_read_is_refused_and_no_panic() {
 }
 
 fn web() -> Rights {
-    let rule = Rule { site: "dc2".into(), services: texts(&["web"]), read: true, ..Rule::default() };
+    let rule = Rule { datacenter: "dc2".into(), services: texts(&["web"]), read: true, ..Rule::default() };
     Policy { rules: Some(vec![rule]), ..Policy::default() }.rights("dc2", "dc1")
 }
 
@@ -429,7 +429,7 @@ fn answers_lose_what_is_not_exported() {
     let about = |service: &str| ExecuteReply { service: service.into(), ..ExecuteReply::default() };
     assert!(left::<ExecuteReply>(Filter::Execute, Family::Query, &about("web")).is_ok());
     let refused = left::<ExecuteReply>(Filter::Execute, Family::Query, &about("db")).unwrap_err();
-    assert_eq!((Reason::of(&refused), refused.message()), (Reason::NotFound, "Query not found"));
+    assert_eq!((Reason::from_status(&refused), refused.message()), (Reason::NotFound, "Query not found"));
 
     let query = |service: &str| PreparedQuery {
         name: service.into(),

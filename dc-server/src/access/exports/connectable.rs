@@ -106,9 +106,10 @@ mod tests {
             (of_service("get", "db-1", "db"), true),
         ];
 
-        let connect = vec![Connect { site: "dc2".into(), services: vec!["d*".into()], ..Connect::default() }];
+        let connect = vec![Connect { datacenter: "dc2".into(), services: vec!["d*".into()], ..Connect::default() }];
         let open = Policy { rules: None, connect };
-        let write = Rule { site: "*".into(), services: vec!["*".into()], read: true, write: true, ..Rule::default() };
+        let write =
+            Rule { datacenter: "*".into(), services: vec!["*".into()], read: true, write: true, ..Rule::default() };
         let written = Policy { rules: Some(vec![write]), ..open.clone() };
         for (at, ((path, request), is_open)) in requests.iter().enumerate() {
             let allows =

@@ -8,7 +8,7 @@ use std::time::Instant;
 use bytes::{Bytes, BytesMut};
 use causeway_proto::channel::Response;
 use causeway_proto::config::Imports;
-use causeway_proto::meta::{FILTERED, neighbour};
+use causeway_proto::meta::{FILTERED, direct_caller};
 use causeway_proto::rejection::Reason;
 use causeway_proto::status::Reader;
 use causeway_util::rate::{Bucket, Rate};
@@ -115,19 +115,19 @@ impl Exports {
     /// Applies the rate limit to another datacenter's call. `from`: the chain of [`causeway_proto::meta::FROM`], which ends with
     /// our neighbour.
     pub fn count(&self, from: &str) -> Result<(), Status> {
-        let datacenter = neighbour(from).to_ascii_lowercase();
+        let datacenter = direct_caller(from).to_ascii_lowercase();
         let Some(rate) = self.policy.borrow().rate(&datacenter) else { return Ok(()) };
         let mut calls = self.calls.lock();
         if calls.len() >= MAX_DATACENTERS {
             calls.clear();
         }
-        let configured = Rate::of(f64::from(rate), rate);
+        let configured = Rate::new(f64::from(rate), rate);
         let bucket = calls.entry(datacenter).or_insert_with(|| Bucket::new(configured));
-        bucket.set(configured);
-        if bucket.take(Instant::now()) {
+        bucket.set_rate(configured);
+        if bucket.try_acquire(Instant::now()) {
             return Ok(());
         }
-        metrics::counter!("causeway_exports_over_rate_total", "from" => neighbour(from).to_owned()).increment(1);
+        metrics::counter!("causeway_exports_over_rate_total", "from" => direct_caller(from).to_owned()).increment(1);
         Err(Reason::Overloaded.status(format!("{from} exceeds {rate} calls a second (exports.rate); try again later")))
     }
 }

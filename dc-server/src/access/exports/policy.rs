@@ -101,8 +101,7 @@ impl Family {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Rule {
     /// The datacenter; `*`: every one.
-    // rename-later: datacenter
-    pub site: String,
+    pub datacenter: String,
     /// Service names, or prefixes that end in `*`.
     pub services: Vec<String>,
     /// Key prefixes; an empty one matches every key.
@@ -121,7 +120,7 @@ pub struct Rule {
 
 impl Rule {
     fn is_for(&self, datacenter: &str) -> bool {
-        is_for(&self.site, datacenter)
+        is_for(&self.datacenter, datacenter)
     }
 
     fn grants(&self, family: Family, op: Op) -> bool {
@@ -150,7 +149,7 @@ impl Rule {
     fn shown(&self) -> ExportRule {
         let operations = [(self.read, "read"), (self.write, "write")];
         ExportRule {
-            site: self.site.clone(),
+            datacenter: self.datacenter.clone(),
             services: self.services.clone(),
             kv: self.kv.clone(),
             sessions: self.sessions,
@@ -166,8 +165,7 @@ impl Rule {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Connect {
     /// The datacenter; `*`: every one.
-    // rename-later: datacenter
-    pub site: String,
+    pub datacenter: String,
     /// Service names, or prefixes that end in `*`.
     pub services: Vec<String>,
     /// Additional ports of the nodes with these services.
@@ -190,12 +188,18 @@ impl Connect {
     /// Read access to these services, without which the other datacenter's agents could not find them.
     fn visibility(&self) -> Rule {
         let methods = vec![Family::Catalog, Family::Health, Family::View];
-        Rule { site: self.site.clone(), services: self.services.clone(), read: true, methods, ..Rule::default() }
+        Rule {
+            datacenter: self.datacenter.clone(),
+            services: self.services.clone(),
+            read: true,
+            methods,
+            ..Rule::default()
+        }
     }
 
     fn shown(&self) -> ExportRule {
         ExportRule {
-            site: self.site.clone(),
+            datacenter: self.datacenter.clone(),
             services: self.services.clone(),
             operations: vec![CONNECT.to_owned()],
             ports: self.ports.iter().map(|port| u32::from(*port)).collect(),
@@ -237,7 +241,7 @@ impl Policy {
     pub fn rights(&self, from: &str, own: &str) -> Rights {
         let rights = |datacenter: &str| {
             let mut rules = self.matching(datacenter)?;
-            rules.extend(self.connect.iter().filter(|c| is_for(&c.site, datacenter)).map(Connect::visibility));
+            rules.extend(self.connect.iter().filter(|c| is_for(&c.datacenter, datacenter)).map(Connect::visibility));
             Some(rules)
         };
         let datacenters: Vec<_> =
@@ -257,20 +261,20 @@ impl Policy {
 
     /// Whether every datacenter may read the whole catalog, and thus its published summary.
     pub fn shows_catalog(&self) -> bool {
-        let all =
-            |r: &Rule| r.site == "*" && r.grants(Family::Catalog, Op::Read) && r.services.iter().any(|s| s == "*");
+        let all = |r: &Rule| {
+            r.datacenter == "*" && r.grants(Family::Catalog, Op::Read) && r.services.iter().any(|s| s == "*")
+        };
         self.rules.as_ref().is_none_or(|rules| rules.iter().any(all))
     }
 
     /// The policy as shown to the datacenter `from`; `None`: to a caller of this datacenter.
-    // rename-later: to_reply
-    pub fn shown(&self, datacenter: &str, from: Option<&str>) -> ExportsReply {
+    pub fn to_reply(&self, datacenter: &str, from: Option<&str>) -> ExportsReply {
         let caller = from.and_then(|chain| chain.rsplit(',').next()).map(str::trim);
         let rules = match caller {
             None => self.rules.clone(),
             Some(caller) => self.matching(caller),
         };
-        let connect = self.connect.iter().filter(|c| caller.is_none_or(|caller| is_for(&c.site, caller)));
+        let connect = self.connect.iter().filter(|c| caller.is_none_or(|caller| is_for(&c.datacenter, caller)));
         ExportsReply {
             readers: Vec::new(),
             datacenter: datacenter.to_owned(),
@@ -310,7 +314,7 @@ impl Rights {
     /// Whether a service must not be written although calls are open, since some datacenter may connect to it. Whoever writes the
     /// service decides where those connections lead, so only a block with `write` allows it.
     pub fn is_protected(&self, service: &str) -> bool {
-        causeway_proto::imports::names(&self.protected, service)
+        causeway_proto::imports::matches_any(&self.protected, service)
     }
 
     /// Whether any service [`Rights::is_protected`].
@@ -365,7 +369,7 @@ mod tests {
     use super::*;
 
     fn rule(datacenter: &str) -> Rule {
-        Rule { site: datacenter.into(), read: true, ..Rule::default() }
+        Rule { datacenter: datacenter.into(), read: true, ..Rule::default() }
     }
 
     fn policy() -> Policy {
@@ -440,11 +444,11 @@ mod tests {
 
     #[test]
     fn connecting_is_granted_by_itself_and_brings_no_more_than_sight() {
-        let connect = vec![Connect { site: "dc2".into(), services: vec!["db".into()], ..Connect::default() }];
+        let connect = vec![Connect { datacenter: "dc2".into(), services: vec!["db".into()], ..Connect::default() }];
         let open = Policy { rules: None, connect: connect.clone() };
         assert!(open.rights("dc2", "dc1").is_open() && open.rights("dc3", "dc1").is_open(), "nothing is closed by it");
         let shown = |policy: &Policy, from| {
-            let reply = policy.shown("dc1", from);
+            let reply = policy.to_reply("dc1", from);
             (reply.open, reply.rules.into_iter().flat_map(|rule| rule.operations).collect::<Vec<_>>())
         };
         assert_eq!(shown(&open, Some("dc2")), (true, vec!["connect".to_owned()]));
@@ -459,9 +463,9 @@ mod tests {
 
     #[test]
     fn what_is_shown_is_what_concerns_the_asker() {
-        let shown = policy().shown("dc1", Some("dc9"));
-        assert_eq!((shown.open, shown.rules.len(), shown.rules[0].site.as_str()), (false, 1, "*"));
-        assert_eq!(policy().shown("dc1", None).rules.len(), 3);
-        assert!(Policy::default().shown("dc1", Some("dc9")).open);
+        let shown = policy().to_reply("dc1", Some("dc9"));
+        assert_eq!((shown.open, shown.rules.len(), shown.rules[0].datacenter.as_str()), (false, 1, "*"));
+        assert_eq!(policy().to_reply("dc1", None).rules.len(), 3);
+        assert!(Policy::default().to_reply("dc1", Some("dc9")).open);
     }
 }

@@ -44,7 +44,7 @@ impl Service for SigningService {
         }
 
         // After the proof: otherwise callers without the key could use up the agents' rate.
-        if !self.rate_limit.lock().take(Instant::now()) {
+        if !self.rate_limit.lock().try_acquire(Instant::now()) {
             return Err(Reason::Overloaded.status("too many agents request certificates; retry in a moment"));
         }
 
@@ -104,12 +104,12 @@ pub(crate) fn agents(store: Arc<Store>) -> Agents {
 }
 
 /// A new authority to write if there is none, or if it expires soon.
-// rename-later: replacement_ca
-pub(crate) fn due(state: &State) -> Result<Option<SetAuthority>, IssueError> {
+pub(crate) fn replacement_ca(state: &State) -> Result<Option<SetAuthority>, IssueError> {
     let now = SystemTime::now();
     let stored = state.authority();
     if let Some(stored) = stored
-        && Authority::from_pem(stored.certificate.as_bytes(), stored.key.as_bytes())?.ends()? > now + CA_RENEWAL_MARGIN
+        && Authority::from_pem(stored.certificate.as_bytes(), stored.key.as_bytes())?.not_after()?
+            > now + CA_RENEWAL_MARGIN
     {
         return Ok(None);
     }
@@ -129,9 +129,9 @@ mod tests {
 
     fn with_authority() -> Arc<Store> {
         let store = Arc::new(Store::new());
-        let set = due(&store.state()).unwrap().unwrap();
+        let set = replacement_ca(&store.state()).unwrap().unwrap();
         assert!(store.apply(1, &Command { call: None, command: Some(command::Command::Authority(set)) }).outcome.done);
-        assert!(due(&store.state()).unwrap().is_none(), "it is there");
+        assert!(replacement_ca(&store.state()).unwrap().is_none(), "it is there");
         store
     }
 
@@ -149,13 +149,13 @@ mod tests {
         let reply = sign_with(&store, good.clone()).await.unwrap();
         assert_eq!(reply.authority, store.state().authority().unwrap().certificate);
         let wrong = SignRequest { proof: b"wrong".to_vec(), ..good.clone() };
-        assert_eq!(Reason::of(&sign_with(&store, wrong).await.unwrap_err()), Reason::Denied);
+        assert_eq!(Reason::from_status(&sign_with(&store, wrong).await.unwrap_err()), Reason::Denied);
         let named = SignRequest { dns_names: vec!["server.dc1.consul".into()], ..good.clone() };
-        assert_eq!(Reason::of(&sign_with(&store, named).await.unwrap_err()), Reason::Invalid);
+        assert_eq!(Reason::from_status(&sign_with(&store, named).await.unwrap_err()), Reason::Invalid);
         let broken = SignRequest { csr: b"x".to_vec(), ..good.clone() };
-        assert_eq!(Reason::of(&sign_with(&store, broken).await.unwrap_err()), Reason::Invalid);
+        assert_eq!(Reason::from_status(&sign_with(&store, broken).await.unwrap_err()), Reason::Invalid);
         let early = sign_with(&Arc::new(Store::new()), good).await.unwrap_err();
-        assert_eq!(Reason::of(&early), Reason::NoLeader);
+        assert_eq!(Reason::from_status(&early), Reason::NoLeader);
     }
 
     #[tokio::test]
@@ -167,7 +167,7 @@ mod tests {
         let good = SignRequest { csr, proof: b"right".to_vec(), ..SignRequest::default() };
         for _ in 0..1000 {
             let refused = client.sign(SignRequest { proof: Vec::new(), ..good.clone() }).await.unwrap_err();
-            assert_eq!(Reason::of(&refused), Reason::Denied);
+            assert_eq!(Reason::from_status(&refused), Reason::Denied);
         }
         client.sign(good).await.unwrap();
     }

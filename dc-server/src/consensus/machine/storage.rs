@@ -358,10 +358,10 @@ impl RaftSnapshotBuilder<Types> for Builder {
             let state = self.state.clone();
             let dir = self.dir.clone();
             let meta = self.meta.clone();
-            match job.during(blocking(move || write(&dir, &meta, |out| Store::write_snapshot(&state, out)))).await {
+            match job.run(blocking(move || write(&dir, &meta, |out| Store::write_snapshot(&state, out)))).await {
                 Ok(snapshot) => break snapshot,
                 Err(error) => {
-                    job.failed(Instant::now(), &error.to_string());
+                    job.record_failure(Instant::now(), &error.to_string());
                     metrics::counter!("causeway_raft_snapshot_failures_total").increment(1);
                     tracing::error!(
                         dir = %self.dir.display(),
@@ -374,7 +374,7 @@ impl RaftSnapshotBuilder<Types> for Builder {
             tokio::time::sleep(delay).await;
             delay = RETRY_DELAYS.1.min(2 * delay);
         };
-        job.ran(Instant::now());
+        job.record_success(Instant::now());
 
         let mut current = self.current.lock();
         // A newer snapshot may have been installed meanwhile.

@@ -89,8 +89,11 @@ fn replay(step: &Step, flaw: Option<Flaw>) -> Result<(), String> {
     match step {
         Step::Answered { before, known, term, exchange, after, is_synced } => {
             let disk = Image::of(before.term, before.base, &before.terms, BTreeSet::new());
-            let mut model =
-                Model::new(OWN, disk, NOW, 0.0).with(flaw).knowing(before.committed, known.matched, known.sent_commit);
+            let mut model = Model::new(OWN, disk, NOW, 0.0).with(flaw).with_progress(
+                before.committed,
+                known.matched,
+                known.sent_commit,
+            );
             answer(&mut model, *term, exchange, after, *is_synced)
         }
         Step::Elected { id, voters, granted } => same("leads", candidate(*id, voters, 0, granted, flaw).leads(), true),

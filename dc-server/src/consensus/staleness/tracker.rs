@@ -59,8 +59,7 @@ impl LeaderContact {
     }
 
     /// Records a call of the leader after which `applied` is the last applied index.
-    // rename-later: record_call
-    pub(in crate::consensus) fn note(&self, call: Call, applied: u64) {
+    pub(in crate::consensus) fn record_call(&self, call: Call, applied: u64) {
         // Entries are recorded once they are on disk, so heartbeats that came later may have been recorded before.
         let later = |at| (at == NEVER || at < call.came).then_some(call.came);
         let _ = self.last_call.fetch_update(Ordering::Relaxed, Ordering::Relaxed, later);
@@ -73,7 +72,7 @@ impl LeaderContact {
                 *backed = Some(call);
             }
         }
-        let current_at = self.staleness.lock().heard(call, applied);
+        let current_at = self.staleness.lock().record_call(call, applied);
         self.current_at.store(current_at.unwrap_or(NEVER), Ordering::Relaxed);
     }
 
@@ -120,7 +119,7 @@ mod tests {
     async fn data_ages_while_the_machine_is_suspended() {
         static SUSPENDED_MS: AtomicU64 = AtomicU64::new(5000);
         let contact = LeaderContact::new(|| SUSPENDED_MS.load(Ordering::Relaxed));
-        contact.note(Call { leader: (1, 1), sent: 0, came: contact.now(), committed: Some(7) }, 7);
+        contact.record_call(Call { leader: (1, 1), sent: 0, came: contact.now(), committed: Some(7) }, 7);
         let hours = Duration::from_secs(7200);
         assert!(contact.staleness() < hours && contact.silence() < hours);
         SUSPENDED_MS.fetch_add(7_200_000, Ordering::Relaxed);
@@ -134,7 +133,7 @@ mod tests {
         let contact = LeaderContact::new(|| SUSPENDED_MS.load(Ordering::Relaxed));
         SUSPENDED_MS.store(2 * HOUR_MS, Ordering::Relaxed);
         for came in [2 * HOUR_MS, HOUR_MS] {
-            contact.note(Call { leader: (1, 1), sent: 0, came, committed: None }, 0);
+            contact.record_call(Call { leader: (1, 1), sent: 0, came, committed: None }, 0);
         }
         assert!(contact.silence() < Duration::from_millis(HOUR_MS));
     }
@@ -145,7 +144,8 @@ mod tests {
         static SUSPENDED_MS: AtomicU64 = AtomicU64::new(0);
         let hour = Duration::from_millis(HOUR_MS);
         let contact = LeaderContact::new(|| SUSPENDED_MS.load(Ordering::Relaxed));
-        let hear = |term, sent| contact.note(Call { leader: (term, 1), sent, came: contact.now(), committed: None }, 0);
+        let hear =
+            |term, sent| contact.record_call(Call { leader: (term, 1), sent, came: contact.now(), committed: None }, 0);
         assert_eq!(contact.quorum_silence(), Duration::MAX);
 
         hear(1, 500);
@@ -162,12 +162,12 @@ mod tests {
     async fn who_hands_over_is_not_awaited_and_the_next_leader_is() {
         let contact = LeaderContact::new(|| 0);
         let call = |term| Call { leader: (term, 1), sent: 0, came: 0, committed: None };
-        contact.note(call(3), 0);
+        contact.record_call(call(3), 0);
         assert!(!contact.is_leader_leaving());
         contact.leader_leaves(3);
-        contact.note(call(3), 0);
+        contact.record_call(call(3), 0);
         assert!(contact.is_leader_leaving(), "what was still on its way says nothing else");
-        contact.note(call(4), 0);
+        contact.record_call(call(4), 0);
         assert!(!contact.is_leader_leaving());
     }
 }

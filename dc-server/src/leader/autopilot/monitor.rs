@@ -88,7 +88,7 @@ impl Pilot {
         loop {
             beat.tick().await;
             let seen = self.poll().await;
-            self.job.ran(Instant::now());
+            self.job.record_success(Instant::now());
             let (term, last) = {
                 let metrics = self.consensus.metrics();
                 let metrics = metrics.borrow_watched();
@@ -104,7 +104,7 @@ impl Pilot {
                 unix_ms: u64::try_from(unix.as_millis()).unwrap_or(u64::MAX),
             };
             let mut state = self.state();
-            state.shown = state.history.note(Instant::now(), leader, &rules(), &seen);
+            state.shown = state.history.record_health(Instant::now(), leader, &rules(), &seen);
         }
     }
 
@@ -228,7 +228,9 @@ impl Pilot {
         match timeout(CHANGE_TIMEOUT, changed).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(error)) => Err(Reason::Refused.status(error.to_string())),
-            Err(_) => Err(Reason::Doubtful.status("the change was not confirmed in time; look at the list of peers")),
+            Err(_) => {
+                Err(Reason::OutcomeUnknown.status("the change was not confirmed in time; look at the list of peers"))
+            }
         }
     }
 

@@ -8,7 +8,7 @@ use causeway_proto::command::Command;
 use causeway_proto::config::config_client::ConfigClient;
 use causeway_proto::config::{ApplyReply, ApplyRequest, EntriesReply, Entry, ListRequest, Source};
 use causeway_proto::jobs::Job;
-use causeway_proto::meta::{ResponseMeta, Meta};
+use causeway_proto::meta::{Meta, ResponseMeta};
 use causeway_proto::rejection::Reason;
 use parking_lot::Mutex;
 use tonic::Status;
@@ -99,16 +99,16 @@ pub(crate) async fn follow<F: Future<Output = ()>>(
                 }
                 if whole {
                     copy.confirm(Some(Instant::now()));
-                    job.ran(Instant::now());
+                    job.record_success(Instant::now());
                 } else {
-                    job.failed(Instant::now(), NOT_WRITTEN);
+                    job.record_failure(Instant::now(), NOT_WRITTEN);
                 }
                 delay = query_delay(index, answer.index);
                 index = if whole { answer.index } else { 0 };
                 failures = if whole { 0 } else { failures.saturating_add(1) };
             }
             Err(status) => {
-                if failures == 0 && Reason::of(&status) == Reason::Denied {
+                if failures == 0 && Reason::from_status(&status) == Reason::Denied {
                     tracing::warn!(
                         primary = copy.primary,
                         error = status.message(),
@@ -120,7 +120,7 @@ pub(crate) async fn follow<F: Future<Output = ()>>(
                     error = status.message(),
                     "cannot replicate config entries; retrying"
                 );
-                job.failed(Instant::now(), status.message());
+                job.record_failure(Instant::now(), status.message());
                 failures = failures.saturating_add(1);
             }
         }
@@ -131,7 +131,7 @@ pub(crate) async fn follow<F: Future<Output = ()>>(
         }
         if failures > 0 {
             delay =
-                causeway_util::backoff::pause(Duration::from_millis(200), MAX_RETRY_DELAY, failures, rand::random());
+                causeway_util::backoff::delay(Duration::from_millis(200), MAX_RETRY_DELAY, failures, rand::random());
         }
         tokio::time::sleep(delay).await;
     }
@@ -162,7 +162,7 @@ fn announce(copy: &ConfigReplica, ours: &[Arc<Entry>], theirs: &[Entry], first: 
 
 async fn list(gateways: &Gateways, meta: &Meta, within: Duration) -> Result<(EntriesReply, ResponseMeta), Status> {
     let reply = gateways.call(meta, within, ListRequest::default(), client!(ConfigClient::list)).await?;
-    let answer = ResponseMeta::of(&reply);
+    let answer = ResponseMeta::from_response(&reply);
     Ok((reply.into_inner(), answer))
 }
 

@@ -96,7 +96,7 @@ pub fn changes(job: &Job, source: &[Entry], local: &[Arc<Entry>]) -> Changes {
 
 /// The delay after this many consecutive failures. `jitter` is a random number from 0 to 1.
 pub fn retry_delay(failures: u32, jitter: f64) -> Duration {
-    causeway_util::backoff::pause(INITIAL_RETRY_DELAY, MAX_RETRY_DELAY, failures, jitter)
+    causeway_util::backoff::delay(INITIAL_RETRY_DELAY, MAX_RETRY_DELAY, failures, jitter)
 }
 
 #[cfg(test)]

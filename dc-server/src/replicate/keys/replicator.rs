@@ -13,7 +13,7 @@ use causeway_proto::command::{Command, Outcome, command};
 use causeway_proto::jobs;
 use causeway_proto::kv::kv_client::KvClient;
 use causeway_proto::kv::{Entry, ListRequest};
-use causeway_proto::meta::{ResponseMeta, Meta};
+use causeway_proto::meta::{Meta, ResponseMeta};
 use causeway_proto::name::is_reserved_key;
 use causeway_proto::rejection::Reason;
 use causeway_proto::status::status_client::StatusClient;
@@ -196,7 +196,7 @@ impl Replicator {
                     if looked.is_none() || index > 0 {
                         tracing::warn!(from = job.from, prefix = job.target, error, "kv_replication refused");
                     }
-                    duty.failed(Instant::now(), &error);
+                    duty.record_failure(Instant::now(), &error);
                     self.update_report(job, |report| (report.state, report.error) = ("loop", error));
                     index = 0;
                     looked = Some(Instant::now());
@@ -210,7 +210,7 @@ impl Replicator {
 
             match self.replicate_once(job, index, propose).await {
                 Ok((at, written)) => {
-                    duty.ran(Instant::now());
+                    duty.record_success(Instant::now());
                     failures = 0;
                     tokio::time::sleep(written.max(query_delay(index, at))).await;
                     index = at;
@@ -226,11 +226,11 @@ impl Replicator {
                             "cannot replicate keys; retrying"
                         );
                     }
-                    let denied = Reason::of(&status) == Reason::Denied;
+                    let denied = Reason::from_status(&status) == Reason::Denied;
                     let state = if denied { "refused" } else { "behind" };
                     let hint = if denied && lacks_token { format!(" ({TOKEN_HINT})") } else { String::new() };
                     let error = format!("{}{hint}", status.message());
-                    duty.failed(Instant::now(), &error);
+                    duty.record_failure(Instant::now(), &error);
                     self.update_report(job, |report| (report.state, report.error) = (state, error));
                     tokio::time::sleep(retry_delay(failures, rand::random())).await;
                 }
@@ -259,7 +259,7 @@ impl Replicator {
         let list = ListRequest { prefix: job.source.clone() };
         let answer =
             self.gateways.call(&meta, BLOCKING_QUERY_WAIT + RESPONSE_TIMEOUT, list, client!(KvClient::list)).await?;
-        let at = ResponseMeta::of(&answer).index;
+        let at = ResponseMeta::from_response(&answer).index;
         let mut source: Vec<Entry> = answer.into_inner().entries;
         // Servers of earlier releases list the federation's state, too.
         source.retain(|entry| !is_reserved_key(&entry.key));

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use causeway_proto::command::Command;
 use causeway_proto::jobs::Job;
-use causeway_proto::member::take_derived;
-use causeway_proto::meta::{ResponseMeta, Meta};
+use causeway_proto::member::servers_accept_derived_tokens;
+use causeway_proto::meta::{Meta, ResponseMeta};
 use causeway_proto::query::queries_client::QueriesClient;
 use causeway_proto::query::{ListRequest, QueriesReply};
 use tonic::Status;
@@ -48,7 +48,7 @@ pub(crate) async fn follow<F: Future<Output = ()>>(
         };
 
         // Servers of the previous release find tokens only by their secrets.
-        let derived = take_derived(&gateways.members.borrow());
+        let derived = servers_accept_derived_tokens(&gateways.members.borrow());
         let response = tokio::select! {
             response = list(gateways, &meta, BLOCKING_QUERY_WAIT + RESPONSE_TIMEOUT, derived) => response,
             () = local.changed() => {
@@ -84,9 +84,9 @@ pub(crate) async fn follow<F: Future<Output = ()>>(
                     tracing::info!(primary, queries = reply.queries.len(), "replicated prepared queries");
                 }
                 if whole {
-                    job.ran(Instant::now());
+                    job.record_success(Instant::now());
                 } else {
-                    job.failed(Instant::now(), NOT_WRITTEN);
+                    job.record_failure(Instant::now(), NOT_WRITTEN);
                 }
                 delay = query_delay(index, answer.index);
                 index = if whole { answer.index } else { 0 };
@@ -94,14 +94,14 @@ pub(crate) async fn follow<F: Future<Output = ()>>(
             }
             Err(status) => {
                 tracing::debug!(primary, error = status.message(), "cannot replicate prepared queries; retrying");
-                job.failed(Instant::now(), status.message());
+                job.record_failure(Instant::now(), status.message());
                 failures = failures.saturating_add(1);
             }
         }
 
         if failures > 0 {
             delay =
-                causeway_util::backoff::pause(Duration::from_millis(200), MAX_RETRY_DELAY, failures, rand::random());
+                causeway_util::backoff::delay(Duration::from_millis(200), MAX_RETRY_DELAY, failures, rand::random());
         }
         tokio::time::sleep(delay).await;
     }
@@ -114,7 +114,7 @@ async fn list(
     copies: bool,
 ) -> Result<(QueriesReply, ResponseMeta), Status> {
     let reply = gateways.call(meta, within, ListRequest { copies }, client!(QueriesClient::list)).await?;
-    let answer = ResponseMeta::of(&reply);
+    let answer = ResponseMeta::from_response(&reply);
     Ok((reply.into_inner(), answer))
 }
 

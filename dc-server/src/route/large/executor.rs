@@ -148,7 +148,7 @@ mod tests {
         until(|| inner.queue().waiting == 1);
         inner.queue().ended(Duration::from_secs(2));
         let refused = own.block_on(reads.run(Duration::from_secs(1), async { Ok(()) })).unwrap_err();
-        assert_eq!(Reason::of(&refused), Reason::Overloaded, "{refused}");
+        assert_eq!(Reason::from_status(&refused), Reason::Overloaded, "{refused}");
         go.send(5).unwrap();
         assert_eq!(own.block_on(first).unwrap().unwrap(), 5);
         assert_eq!(own.block_on(second).unwrap().unwrap(), 7);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use causeway_proto::access::{Access, DENIED};
 use causeway_proto::catalog::{RegisterRequest, ServiceHealth};
 use causeway_proto::kv;
-use causeway_proto::meta::{Meta, neighbour};
+use causeway_proto::meta::{Meta, direct_caller};
 use causeway_proto::method::{Kind, Method};
 use causeway_proto::rejection::Reason;
 use tokio::time::timeout_at;
@@ -81,7 +81,7 @@ impl Router {
             return Ok(());
         };
         let identity = identity?;
-        if identity.authorizer.is_everything() {
+        if identity.authorizer.allows_everything() {
             return Ok(());
         }
         acl::authorize::authorize(need, &identity.authorizer, &call.body, &self.store.state(), false).map(drop)
@@ -158,7 +158,7 @@ impl Router {
             };
 
             let rights = &identity.authorizer;
-            let entry = if rights.is_everything() {
+            let entry = if rights.allows_everything() {
                 AccessDecision::Whole
             } else {
                 let state = self.store.state();
@@ -246,7 +246,7 @@ impl Router {
 async fn resolve(acls: &Acls, call: &Call, credential: Credential<'_>) -> Result<Arc<Identity>, Status> {
     if let (Credential::Derived(derived), Some(from)) = (&credential, &call.meta.from)
         && acl::authorize::executes_copy(call.method.path)
-        && let Some(identity) = acls.lent(neighbour(from), derived)
+        && let Some(identity) = acls.lent(direct_caller(from), derived)
     {
         return Ok(identity);
     }
@@ -255,6 +255,6 @@ async fn resolve(acls: &Acls, call: &Call, credential: Credential<'_>) -> Result
 
 /// Counts a refusal by `exports`. The label is the name in the certificate, since callers could invent any number of others.
 fn not_exported(from: &str, status: &Status) {
-    metrics::counter!("causeway_exports_refused_total", "from" => neighbour(from).to_owned()).increment(1);
+    metrics::counter!("causeway_exports_refused_total", "from" => direct_caller(from).to_owned()).increment(1);
     tracing::debug!(from, why = status.message(), "not exported");
 }

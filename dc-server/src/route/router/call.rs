@@ -49,7 +49,8 @@ pub(super) enum Attempt {
 impl Call {
     pub(super) fn request(&self, meta: &Meta) -> Request {
         let mut parts = self.parts.clone();
-        let meta = Meta { call: meta.call.map(|id| id.aged(self.start.elapsed())), ..meta.clone() };
+        let meta =
+            Meta { idempotency_key: meta.idempotency_key.map(|id| id.aged(self.start.elapsed())), ..meta.clone() };
         meta.write(&mut parts.headers);
         if let Some(digest) = self.digest {
             parts.extensions.insert(digest);
@@ -76,17 +77,17 @@ impl Call {
 /// The reason of a response that is an error.
 pub(super) fn refusal(response: &Response) -> Option<Reason> {
     let status = Status::from_header_map(response.headers())?;
-    (status.code() != tonic::Code::Ok).then(|| Reason::of(&status))
+    (status.code() != tonic::Code::Ok).then(|| Reason::from_status(&status))
 }
 
 /// Whether the call was refused without any effect, and another server, or this one later, would accept it.
 pub(super) fn is_retryable(status: &Status) -> bool {
-    matches!(Reason::of(status), Reason::NoLeader | Reason::Draining)
+    matches!(Reason::from_status(status), Reason::NoLeader | Reason::Draining)
 }
 
 /// Whether a write's outcome is unknown, and a retry with its idempotency key would settle it. `here`: this server returned the status.
 pub(super) fn is_in_doubt(status: &Status, here: bool) -> bool {
-    match Interruption::of(status) {
+    match Interruption::from_status(status) {
         Some(Interruption::Deposed) => true,
         // This server is stopping and will not answer a retry.
         Some(Interruption::Stopped) => !here,

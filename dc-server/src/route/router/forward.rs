@@ -1,8 +1,8 @@
 //! Forwards calls to the leader and to other datacenters.
 
 use causeway_proto::channel::{Channel, Response};
-use causeway_proto::federation::SitesRequest;
-use causeway_proto::method::{Kind, SITES};
+use causeway_proto::federation::DirectoryRequest;
+use causeway_proto::method::{Kind, LIST_DATACENTERS};
 use causeway_proto::rejection::{NO_PATH, Reason, UNREACHABLE};
 use causeway_rpc::dial::CONNECT_TIMEOUT;
 use tokio::time::{Instant, timeout_at};
@@ -15,7 +15,7 @@ use crate::gateways::{may_try_another, priority};
 use crate::route::decide::may_repeat;
 
 fn requests_links(call: &Call) -> bool {
-    call.method.path == SITES && message::<SitesRequest>(&call.body).is_ok_and(|request| request.links)
+    call.method.path == LIST_DATACENTERS && message::<DirectoryRequest>(&call.body).is_ok_and(|request| request.links)
 }
 
 impl Router {
@@ -28,7 +28,7 @@ impl Router {
         match timeout_at(call.deadline, channel.call(call.next_hop())).await {
             Ok(Ok(response)) => Ok(classify(call, response, false)),
             Ok(Err(error)) if call.method.kind != Kind::Write || !error.sent => Ok(Attempt::Retry),
-            Ok(Err(error)) => Ok(Attempt::InDoubt(Reason::Doubtful.status(format!(
+            Ok(Err(error)) => Ok(Attempt::InDoubt(Reason::OutcomeUnknown.status(format!(
                 "the connection to the leader failed while the write was under way ({error}); it may or may not have happened"
             )))),
             Err(_) => Err(timed_out()),
@@ -86,14 +86,14 @@ impl Router {
                     Ok(Err(error)) if call.method.kind != Kind::Write || !error.sent => {}
                     Ok(Err(error)) => {
                         let text = format!("{UNREACHABLE} ({error}); the write may or may not have happened");
-                        refused = Some(Reason::Doubtful.status(text).into_http());
+                        refused = Some(Reason::OutcomeUnknown.status(text).into_http());
                         if !may_retry {
                             all_silent = false;
                             break;
                         }
                     }
                     Err(_) => {
-                        let doubt = refused.filter(|earlier| refusal(earlier) == Some(Reason::Doubtful));
+                        let doubt = refused.filter(|earlier| refusal(earlier) == Some(Reason::OutcomeUnknown));
                         return doubt.map_or_else(|| Err(timed_out()), Ok);
                     }
                 }

@@ -71,7 +71,7 @@ pub fn check(entry: &Entry) -> Result<(), ConfigError> {
 
 /// Refuses an unknown kind.
 pub(super) fn check_kind(kind: &str) -> Result<(), ConfigError> {
-    if kinds::known(kind) { Ok(()) } else { Err(ConfigError::Kind(kind.to_owned())) }
+    if kinds::is_known(kind) { Ok(()) } else { Err(ConfigError::Kind(kind.to_owned())) }
 }
 
 #[cfg(test)]

@@ -68,8 +68,10 @@ async fn a_copied_query_shows_each_datacenter_what_was_lent_for_it() {
     let copy = PreparedQuery {
         id: "11111111-1111-1111-1111-111111111111".into(),
         origin: "dc5".into(),
-        token: of("dc1").text(),
-        lent: ["dc3", "dc4"].map(|dc| (dc.to_owned(), of(dc).lent("dc1").as_bytes().to_vec())).into(),
+        token: of("dc1").to_text(),
+        lent: ["dc3", "dc4"]
+            .map(|dc| (dc.to_owned(), of(dc).for_prepared_queries_of("dc1").as_bytes().to_vec()))
+            .into(),
         ..query("copy", &[], 9)
     };
     let request = ApplyRequest { verb: Verb::Create.into(), query: Some(copy) };
@@ -80,7 +82,7 @@ async fn a_copied_query_shows_each_datacenter_what_was_lent_for_it() {
     let request = caller.request(ExecuteRequest { id_or_name: "copy".into(), ..ExecuteRequest::default() });
     assert_eq!(client.execute(request).await.unwrap().into_inner().datacenter, "dc4");
     let shown = bench.log.shown.lock().clone();
-    let lent = |dc: &str| (dc.to_owned(), of(dc).lent("dc1").text());
+    let lent = |dc: &str| (dc.to_owned(), of(dc).for_prepared_queries_of("dc1").to_text());
     assert_eq!(shown, [("dc2".to_owned(), "caller".to_owned()), lent("dc3"), lent("dc4")]);
     // They are not listed.
     let listed = client.list(ListRequest::default()).await.unwrap().into_inner().queries;

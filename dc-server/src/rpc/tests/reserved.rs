@@ -72,11 +72,11 @@ async fn only_the_verbs_of_gateways_reach_the_state() {
 
         for verb in [Verb::Set, Verb::Lock, Verb::Unlock, Verb::Delete, Verb::DeleteTree] {
             let refused = apply(&bench, verb, IDENTITY).await.unwrap_err();
-            assert_eq!(Reason::of(&refused), Reason::Denied, "{verb:?}");
+            assert_eq!(Reason::from_status(&refused), Reason::Denied, "{verb:?}");
         }
         for verb in ["get", "get-tree", "check-index", "set", "cas", "lock", "delete", "delete-cas", "delete-tree"] {
             let refused = transact(&bench, &[(verb, IDENTITY)]).await.unwrap_err();
-            assert_eq!(Reason::of(&refused), Reason::Denied, "{verb}");
+            assert_eq!(Reason::from_status(&refused), Reason::Denied, "{verb}");
         }
         assert_eq!(transact(&bench, &[("get-tree", "causeway/")]).await.unwrap().results, []);
 

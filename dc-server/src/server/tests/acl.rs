@@ -71,7 +71,7 @@ async fn memory_answers_tokens_that_see_some_nodes() {
             .list(Meta { min_index, wait, ..of(ROOT) }.request(list_request))
             .await
             .unwrap();
-        let index = ResponseMeta::of(&reply).index;
+        let index = ResponseMeta::from_response(&reply).index;
         let reply = reply.into_inner();
         (index, reply.same, reply.items.is_empty())
     };

@@ -36,7 +36,7 @@ async fn refused(what: &str, channel: &Channel, calls: Vec<Request>, expected: u
         let answer = tokio::time::timeout_at(end, all.join_next()).await;
         let Ok(Some(Ok(Ok(answer)))) = answer else { panic!("{what}: {refused} were refused, {expected} should be") };
         match tonic::Status::from_header_map(answer.headers()) {
-            Some(status) if Reason::of(&status) == Reason::Overloaded => refused += 1,
+            Some(status) if Reason::from_status(&status) == Reason::Overloaded => refused += 1,
             _ => retained.push(answer),
         }
     }

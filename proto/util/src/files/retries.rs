@@ -35,8 +35,9 @@ impl SaveRetries {
     /// Records the result of a save.
     pub fn record(&mut self, now: Instant, saved: bool) {
         self.failures = if saved { 0 } else { self.failures.saturating_add(1) };
-        self.retry_at =
-            self.is_failing().then(|| now + backoff::doubled(INITIAL_RETRY_DELAY, MAX_RETRY_DELAY, self.failures));
+        self.retry_at = self
+            .is_failing()
+            .then(|| now + backoff::delay_without_jitter(INITIAL_RETRY_DELAY, MAX_RETRY_DELAY, self.failures));
     }
 }
 

@@ -99,7 +99,7 @@ proptest! {
     fn nothing_makes_it_panic(text in noise(TOKENS, 40)) {
         // Reported positions are always within the text.
         let lines = text.replace("\r\n", "\n").split(['\r', '\n']).count();
-        for error in [parse(&text).err(), rules(&text).err()].into_iter().flatten() {
+        for error in [parse(&text).err(), parse_rules(&text).err()].into_iter().flatten() {
             prop_assert!((1..=lines).contains(&error.line), "{error}");
         }
     }

@@ -73,7 +73,7 @@ fn rules_are_read_as_they_were() {
             vec![member(&["operator"], text("write")), member(&["a"], Node::List(vec![Node::Plain(Value::Null)]))],
         ),
     ] {
-        assert_eq!(rules(rules_text), Ok(expected), "{rules_text}");
+        assert_eq!(parse_rules(rules_text), Ok(expected), "{rules_text}");
     }
     for (wrong, says) in [
         ("{\"a\": 1} b", "line 1, column 10: the rules end before the word b"),
@@ -82,7 +82,7 @@ fn rules_are_read_as_they_were() {
             "line 1, column 5: \u{201c} is a quote of word processors: write text in straight double quotes",
         ),
     ] {
-        assert_eq!(rules(wrong).map_err(|e| e.to_string()), Err(says.to_owned()));
+        assert_eq!(parse_rules(wrong).map_err(|e| e.to_string()), Err(says.to_owned()));
     }
 }
 

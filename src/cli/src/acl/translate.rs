@@ -58,7 +58,7 @@ pub(crate) enum LegacyError {
 
 /// Translates the rules of a legacy token into those of a policy that grants the same.
 pub(crate) fn legacy_rules(text: &str) -> Result<String, LegacyError> {
-    let members = hcl::rules(text).map_err(RuleError::from)?;
+    let members = hcl::parse_rules(text).map_err(RuleError::from)?;
     let mut blocks = members.iter().filter_map(|member| member.keys.first());
     if let Some(block) = blocks.find(|block| *block == "acl" || block.ends_with("_prefix")) {
         return Err(LegacyError::Ignored(block.clone()));

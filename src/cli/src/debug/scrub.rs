@@ -26,7 +26,7 @@ impl Scrub {
                     match v {
                         Value::String(text) if secret(name) && !text.is_empty() => HIDDEN.clone_into(text),
                         Value::String(text) if name == "CirconusSubmissionURL" => *text = redact::origin(text),
-                        v if name == "Watches" => *v = watches::shown(v),
+                        v if name == "Watches" => *v = watches::redacted(v),
                         v => self.value(v),
                     }
                 }

@@ -299,7 +299,7 @@ pub(super) const REPLICATION: &str =
 
 impl Tokens {
     pub(super) fn new() -> Self {
-        let [operators, agent, replication] = [(); 3].map(|()| uuid::random(rand::random()));
+        let [operators, agent, replication] = [(); 3].map(|()| uuid::v4_from_bits(rand::random()));
         Self { operators, agent, replication }
     }
 

@@ -223,7 +223,7 @@ fn joined(input: &Input) -> Result<String, FederationError> {
     };
     forget_keys(&machine.out.join(PENDING));
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    let clocks = granted.clocks(u64::try_from(now.as_millis()).unwrap_or(u64::MAX));
+    let clocks = granted.clock_warning(u64::try_from(now.as_millis()).unwrap_or(u64::MAX));
     let clocks = clocks.map(|text| format!("WARNING: {text}.\n\n")).unwrap_or_default();
     Ok(format!("{done}Joined by {}.\n{clocks}", granted.path))
 }

@@ -128,7 +128,7 @@ fn missing_permissions(rules: &Ruleset) -> Vec<String> {
         missing.push("operator = \"read\"".to_owned());
     }
     for resource in [Resource::Key, Resource::Node, Resource::Service, Resource::Query, Resource::Session] {
-        if !rules.reads_all(resource) {
+        if !rules.can_read_all(resource) {
             missing.push(format!("read access to every {}", resource.as_str()));
         }
     }

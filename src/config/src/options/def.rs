@@ -6,14 +6,11 @@ pub enum Support {
     /// Supported; changes need a restart.
     Used,
     /// Supported and reloadable.
-    // rename-later: Reloadable
-    Reloaded,
+    Reloadable,
     /// An option of Consul that has nothing to change here, or that Causeway always does: accepted without a warning.
-    // rename-later: NoEffect
-    Moot,
+    NoEffect,
     /// An option of a feature that Causeway does not have (mesh, enterprise, cloud vendors): accepted with a warning.
-    // rename-later: Unsupported
-    Foreign,
+    Unsupported,
 }
 
 /// The type of an option's value.
@@ -68,8 +65,7 @@ pub struct Def {
 }
 
 /// Suggests the known word that is most similar to an unknown one.
-// rename-later: closest_match
-pub fn nearest<'a>(word: &str, known: impl Iterator<Item = &'a str>) -> Option<&'a str> {
+pub fn closest_match<'a>(word: &str, known: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     known
         .map(|k| (distance(word, k), k))
         .filter(|(d, k)| *d <= 1 + k.len().min(word.len()) / 4)
@@ -100,8 +96,8 @@ mod tests {
     #[test]
     fn nearest_word() {
         let known = || ["datacenter", "data_dir", "dns_config.node_ttl"].into_iter();
-        assert_eq!(nearest("datacentre", known()), Some("datacenter"));
-        assert_eq!(nearest("datadir", known()), Some("data_dir"));
-        assert_eq!(nearest("zzz", known()), None);
+        assert_eq!(closest_match("datacentre", known()), Some("datacenter"));
+        assert_eq!(closest_match("datadir", known()), Some("data_dir"));
+        assert_eq!(closest_match("zzz", known()), None);
     }
 }

@@ -8,7 +8,7 @@ use causeway_util::network::Network;
 use causeway_util::{hcl, network, text};
 use serde_json::Value;
 
-use super::def::{Def, Kind, Support, nearest};
+use super::def::{Def, Kind, Support, closest_match};
 use super::table::find;
 use super::{table, value};
 
@@ -37,7 +37,7 @@ fn unknown_key_hint(key: &str) -> String {
         Some((_, now)) => return format!("it is called {now:?} since Consul 1.0"),
         None => {}
     }
-    match nearest(key, table::ALL.iter().map(|def| def.key)) {
+    match closest_match(key, table::ALL.iter().map(|def| def.key)) {
         Some(near) => format!("did you mean {near:?}?"),
         None => "remove it (`causeway reference config` lists all keys)".to_owned(),
     }
@@ -265,8 +265,7 @@ impl Settings {
     }
 
     /// Sets an option from a flag.
-    // rename-later: set_flag
-    pub fn flag(&mut self, def: &'static Def, text: &str) -> Result<(), ConfigError> {
+    pub fn set_flag(&mut self, def: &'static Def, text: &str) -> Result<(), ConfigError> {
         let origin = format!("flag -{}", def.flag.unwrap_or(def.key));
         let checked = value::from_text(def.kind, text).map_err(|e| ConfigError::new(&origin, e.to_string()))?;
         self.merge(def, checked, &origin);
@@ -275,10 +274,10 @@ impl Settings {
 
     fn merge(&mut self, def: &'static Def, value: Value, origin: &str) {
         match def.support {
-            Support::Foreign => {
+            Support::Unsupported => {
                 self.warn(format!("{origin}: key {:?} has no effect: {}", def.key, def.doc));
             }
-            Support::Used | Support::Reloaded | Support::Moot => {}
+            Support::Used | Support::Reloadable | Support::NoEffect => {}
         }
         if def.kind == Kind::Raw {
             self.raw.push((def.key, value, origin.to_owned()));
@@ -295,8 +294,7 @@ impl Settings {
 
     /// Applies ACL keys from before Consul 1.4 where the new key is not set, as Consul 1.8 does, with a warning. `acl_datacenter` also
     /// enables access control.
-    // rename-later: with_legacy_keys_applied
-    pub fn spelled_anew(&self) -> Self {
+    pub fn with_legacy_keys_applied(&self) -> Self {
         let mut new = self.clone();
         for (old, now) in LEGACY_ACL_KEYS {
             let Some(set) = self.set.get(old.key) else { continue };
@@ -323,8 +321,7 @@ impl Settings {
     }
 
     /// Options that differ in `new` and need a restart.
-    // rename-later: changes_needing_restart
-    pub fn for_the_next_start(&self, new: &Self) -> Vec<&'static Def> {
+    pub fn changes_needing_restart(&self, new: &Self) -> Vec<&'static Def> {
         let differs = |def: &Def| match def.kind {
             Kind::Raw => !self.raw(def).map(|(v, _)| v).eq(new.raw(def).map(|(v, _)| v)),
             _ => self.get(def) != new.get(def),
@@ -355,51 +352,43 @@ impl Settings {
     }
 
     /// A string; empty if neither set nor defaulted.
-    // rename-later: string
-    pub fn text(&self, def: &Def) -> String {
+    pub fn string(&self, def: &Def) -> String {
         self.get(def).as_str().unwrap_or_default().to_owned()
     }
 
     /// A string, unless empty.
-    // rename-later: optional_string
-    pub fn some_text(&self, def: &Def) -> Option<String> {
-        Some(self.text(def)).filter(|t| !t.is_empty())
+    pub fn optional_string(&self, def: &Def) -> Option<String> {
+        Some(self.string(def)).filter(|t| !t.is_empty())
     }
 
     /// A string; the default if empty.
-    // rename-later: string_or_default
-    pub fn text_or_default(&self, def: &Def) -> String {
-        self.some_text(def).unwrap_or_else(|| def.default.to_owned())
+    pub fn string_or_default(&self, def: &Def) -> String {
+        self.optional_string(def).unwrap_or_else(|| def.default.to_owned())
     }
 
     /// Of several spellings of an option, the one that is set (for error messages), or the first.
-    // rename-later: first_set
-    pub fn spelled<const N: usize>(&self, defs: [&'static Def; N]) -> &'static Def {
-        defs.into_iter().find(|def| self.some_text(def).is_some()).unwrap_or(defs[0])
+    pub fn first_set<const N: usize>(&self, defs: [&'static Def; N]) -> &'static Def {
+        defs.into_iter().find(|def| self.optional_string(def).is_some()).unwrap_or(defs[0])
     }
 
     /// A boolean.
-    // rename-later: bool
-    pub fn on(&self, def: &Def) -> bool {
+    pub fn bool(&self, def: &Def) -> bool {
         self.get(def).as_bool().unwrap_or(false)
     }
 
     /// A boolean; `None`: not set.
-    // rename-later: optional_bool
-    pub fn some_on(&self, def: &Def) -> Option<bool> {
-        self.is_set(def).then(|| self.on(def))
+    pub fn optional_bool(&self, def: &Def) -> Option<bool> {
+        self.is_set(def).then(|| self.bool(def))
     }
 
     /// An integer.
-    // rename-later: integer
-    pub fn number(&self, def: &Def) -> i64 {
+    pub fn integer(&self, def: &Def) -> i64 {
         self.get(def).as_i64().unwrap_or(0)
     }
 
     /// An integer within bounds, or an error with the bounds.
-    // rename-later: integer_in
-    pub fn bounded(&self, def: &Def, range: std::ops::RangeInclusive<i64>) -> Result<i64, ConfigError> {
-        let n = self.number(def);
+    pub fn integer_in(&self, def: &Def, range: std::ops::RangeInclusive<i64>) -> Result<i64, ConfigError> {
+        let n = self.integer(def);
         if range.contains(&n) {
             return Ok(n);
         }
@@ -467,7 +456,7 @@ mod tests {
             let path = dir.path().join(name);
             std::fs::write(&path, bytes).unwrap();
             let mut settings = Settings::default();
-            let read = settings.read(&path, Some(Format::Hcl)).map(|()| settings.text(&table::DATACENTER));
+            let read = settings.read(&path, Some(Format::Hcl)).map(|()| settings.string(&table::DATACENTER));
             assert_eq!(read.map_err(|e| e.what), expected.map(str::to_owned).map_err(str::to_owned), "{name}");
         }
     }
@@ -480,7 +469,7 @@ mod tests {
         std::fs::write(dir.path().join("b.hcl"), "watches = [{ args = [\"{{ ConfigDir }}/run\"] }]").unwrap();
         let mut settings = Settings::default();
         settings.read(dir.path(), None).unwrap();
-        assert_eq!(settings.text(&table::DATA_DIR), dir.path().join("data").display().to_string());
+        assert_eq!(settings.string(&table::DATA_DIR), dir.path().join("data").display().to_string());
         let (watch, _) = settings.raw(&table::WATCHES).next().unwrap();
         assert!(watch.to_string().contains(&dir.path().join("run").display().to_string()), "{watch}");
     }
@@ -528,12 +517,12 @@ mod tests {
             ("b.hcl", "datacenter = \"dc2\"\nretry_join = [\"b\"]\nnode_meta { y = \"2\" }\nports { dns = 53 }\nserver = true"),
         ])
         .unwrap();
-        assert_eq!(s.text(&table::DATACENTER), "dc2");
+        assert_eq!(s.string(&table::DATACENTER), "dc2");
         assert_eq!(s.list(&table::RETRY_JOIN), ["a", "b"]);
         assert_eq!(s.map(&table::NODE_META).len(), 2);
-        assert_eq!(s.number(&table::PORTS_DNS), 53);
-        assert!(s.on(&table::SERVER));
-        assert_eq!(s.number(&table::PORTS_HTTP), 8500);
+        assert_eq!(s.integer(&table::PORTS_DNS), 53);
+        assert!(s.bool(&table::SERVER));
+        assert_eq!(s.integer(&table::PORTS_HTTP), 8500);
     }
 
     #[test]
@@ -578,7 +567,7 @@ mod tests {
     #[test]
     fn the_case_of_keys_does_not_matter() {
         let s = read(&[("a.json", r#"{"Datacenter":"x","Ports":{"DNS":1},"Service":{"Name":"a"}}"#)]).unwrap();
-        assert_eq!((s.text(&table::DATACENTER).as_str(), s.number(&table::PORTS_DNS)), ("x", 1));
+        assert_eq!((s.string(&table::DATACENTER).as_str(), s.integer(&table::PORTS_DNS)), ("x", 1));
         assert_eq!(s.raw(&table::SERVICE).count(), 1);
     }
 

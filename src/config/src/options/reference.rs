@@ -20,9 +20,9 @@ pub fn rows(is_selected: impl Fn(&Def) -> bool) -> String {
         let default = if def.default.is_empty() { String::new() } else { format!("`{}`", def.default) };
         let note = match def.support {
             Support::Used => "",
-            Support::Reloaded => " Reloadable.",
-            Support::Moot => " *No effect.*",
-            Support::Foreign => " *Accepted with a warning; not supported.*",
+            Support::Reloadable => " Reloadable.",
+            Support::NoEffect => " *No effect.*",
+            Support::Unsupported => " *Accepted with a warning; not supported.*",
         };
         page.push_str(&format!("| `{}` | {} | {default} | {flag} | {}{note} |\n", def.key, def.kind.as_str(), def.doc));
     }

@@ -25,7 +25,7 @@ pub fn expand(s: &Settings, def: &Def, text: &str) -> Result<String, ConfigError
     if !text.contains("{{") {
         return Ok(text.to_owned());
     }
-    sockaddr::expand(text, &sockaddr::host(advertise::outward().first().copied()))
+    sockaddr::expand(text, &sockaddr::host(advertise::default_route_sources().first().copied()))
         .map_err(|e| s.error(def, format!("({text}) {e}")))
 }
 
@@ -35,7 +35,7 @@ pub(super) struct Checker<'a>(pub(super) &'a Settings);
 impl Checker<'_> {
     /// The addresses in an option, with expanded templates.
     pub(super) fn ips(&self, def: &Def) -> Result<Vec<IpAddr>, ConfigError> {
-        let text = expand(self.0, def, &self.0.text(def))?;
+        let text = expand(self.0, def, &self.0.string(def))?;
         let read = |text: &str| {
             let ip = text.trim_matches(['[', ']']).parse();
             ip.map_err(|_| self.0.error(def, format!("is {text:?}, which is no IP address")))
@@ -53,13 +53,13 @@ impl Checker<'_> {
         let ip = self.ip(def)?;
         if ip.is_some_and(|ip| ip.is_ipv4() != v4) {
             let kind = if v4 { "IPv4" } else { "IPv6" };
-            return Err(self.0.error(def, format!("is {:?}, which is no {kind} address", self.0.text(def))));
+            return Err(self.0.error(def, format!("is {:?}, which is no {kind} address", self.0.string(def))));
         }
         Ok(ip)
     }
 
     pub(super) fn port(&self, def: &Def) -> Result<Option<u16>, ConfigError> {
-        let n = self.0.number(def);
+        let n = self.0.integer(def);
         if n == -1 {
             return Ok(None);
         }
@@ -72,7 +72,7 @@ impl Checker<'_> {
     pub(super) fn listen(&self, def: &Def, port: Option<u16>, unix: bool) -> Result<Vec<Listen>, ConfigError> {
         let used = if self.0.is_set(def) { def } else { &t::CLIENT_ADDR };
         let mut out = Vec::new();
-        for text in expand(self.0, used, &self.0.text(used))?.split_whitespace() {
+        for text in expand(self.0, used, &self.0.string(used))?.split_whitespace() {
             if let Some(path) = text.strip_prefix("unix://") {
                 if !unix {
                     return Err(self.0.error(used, "names a UNIX socket, which only HTTP can listen on"));

@@ -26,8 +26,7 @@ pub enum AdvertiseError {
 }
 
 /// Source addresses of this host's default routes, IPv4 first. Connecting a UDP socket consults the routing table and sends nothing.
-// rename-later: default_route_sources
-pub fn outward() -> Vec<IpAddr> {
+pub fn default_route_sources() -> Vec<IpAddr> {
     let source_address = |(any, there): (IpAddr, IpAddr)| -> std::io::Result<IpAddr> {
         let socket = UdpSocket::bind(SocketAddr::new(any, 0))?;
         socket.connect(SocketAddr::new(there, 9))?;
@@ -38,13 +37,12 @@ pub fn outward() -> Vec<IpAddr> {
 
 /// Detects the address to advertise. `bind`: the configured wildcard address, if any.
 pub fn find(bind: Option<IpAddr>) -> Result<IpAddr, AdvertiseError> {
-    let outward = outward();
+    let outward = default_route_sources();
     choose(bind, &outward, &sockaddr::host(outward.first().copied()))
 }
 
 /// The new address of this host if it no longer has `advertised`, and a suitable other one.
-// rename-later: changed_address
-pub fn moved(advertised: IpAddr, bind: IpAddr) -> Option<IpAddr> {
+pub fn changed_address(advertised: IpAddr, bind: IpAddr) -> Option<IpAddr> {
     let here = sockaddr::host(None).iter().any(|interface| interface.ip == advertised);
     if here { None } else { find(Some(bind)).ok().filter(|new| *new != advertised) }
 }

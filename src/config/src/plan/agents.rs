@@ -34,7 +34,7 @@ pub fn certificate_request(
     files: &Files,
     data_dir: Option<&PathBuf>,
 ) -> Result<(Option<CertificateRequest>, Option<String>), ConfigError> {
-    if !s.on(&t::AUTO_ENCRYPT_TLS) {
+    if !s.bool(&t::AUTO_ENCRYPT_TLS) {
         return Ok((None, None));
     }
     if server {
@@ -59,7 +59,7 @@ pub fn agent_certificate_ttl(
     server: bool,
     tls: bool,
 ) -> Result<(Option<Duration>, Option<String>), ConfigError> {
-    if !s.on(&t::AUTO_ENCRYPT_ALLOW_TLS) {
+    if !s.bool(&t::AUTO_ENCRYPT_ALLOW_TLS) {
         return Ok((None, None));
     }
     if !server {

@@ -12,7 +12,7 @@ use causeway_proto::config::Entry;
 use causeway_proto::kinds::WITHOUT_EFFECT;
 use serde_json::{Map, Value};
 
-use crate::options::{ConfigError, Settings, nearest, table, value};
+use crate::options::{ConfigError, Settings, closest_match, table, value};
 
 /// Services and separate checks, in the order of reading.
 #[derive(Debug, Default, Clone, PartialEq)]
@@ -60,8 +60,8 @@ pub fn read(settings: &Settings) -> Result<Definitions, ConfigError> {
 
 /// The configured location of this node.
 pub fn node_locality(settings: &Settings) -> Option<Locality> {
-    let region = settings.text(&table::LOCALITY_REGION);
-    let zone = settings.text(&table::LOCALITY_ZONE);
+    let region = settings.string(&table::LOCALITY_REGION);
+    let zone = settings.string(&table::LOCALITY_ZONE);
     Some(Locality { region, zone }).filter(|locality| *locality != Locality::default())
 }
 
@@ -196,7 +196,7 @@ impl<'a> Reader<'a> {
     pub(crate) fn reject_unknown_keys(&self, known: &[&str]) -> Result<(), ConfigError> {
         for key in self.object.keys() {
             if !known.iter().any(|k| is_same_key(k, key)) {
-                let hint = nearest(key, known.iter().copied())
+                let hint = closest_match(key, known.iter().copied())
                     .map(|k| format!("; did you mean {k:?}?"))
                     .unwrap_or_else(|| "; remove it".to_owned());
                 return Err(ConfigError::new(self.origin, format!("invalid config key \"{}.{key}\"{hint}", self.path)));
@@ -454,7 +454,7 @@ impl<'a> Reader<'a> {
         let tls = |on| {
             let skip_verify = self.bool("tls_skip_verify")?;
             let server_name = self.string("tls_server_name")?;
-            Ok::<_, ConfigError>(CheckTls { on, skip_verify, server_name })
+            Ok::<_, ConfigError>(CheckTls { enabled: on, skip_verify, server_name })
         };
 
         let script = match (args.is_empty(), script.is_empty()) {

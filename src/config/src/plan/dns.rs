@@ -29,7 +29,7 @@ pub(super) fn encrypted(check: &Checker<'_>, common: &Files, asks: bool) -> Resu
     let ports: [&'static Def; 3] = [&t::PORTS_DNS_TLS, &t::PORTS_DNS_HTTPS, &t::PORTS_DNS_QUIC];
     let listen = |port: &Def| check.sockets(&t::ADDRESSES_DNS, check.port(port)?);
     let [tls, https, quic] = [listen(ports[0])?, listen(ports[1])?, listen(ports[2])?];
-    let path = |def: &Def| s.some_text(def).map(PathBuf::from);
+    let path = |def: &Def| s.optional_string(def).map(PathBuf::from);
     let files = match (path(&t::TLS_DNS_CERT_FILE), path(&t::TLS_DNS_KEY_FILE)) {
         (None, None) => common.clone(),
         // Any authority may have issued it, as long as clients trust it.

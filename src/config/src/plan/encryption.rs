@@ -65,9 +65,9 @@ pub(super) fn encryption(
 
     // Without authorities a certificate suffices only for HTTPS and DNS.
     let only_https =
-        (!https.is_empty() || dns.is_some()) && !s.on(&t::VERIFY_OUTGOING) && !s.on(&t::VERIFY_SERVER_HOSTNAME);
+        (!https.is_empty() || dns.is_some()) && !s.bool(&t::VERIFY_OUTGOING) && !s.bool(&t::VERIFY_SERVER_HOSTNAME);
     if common.cert.is_some() && rpc_files.ca.is_empty() && !only_https {
-        let def = s.spelled([&t::CERT_FILE, &t::TLS_DEFAULTS_CERT_FILE]);
+        let def = s.first_set([&t::CERT_FILE, &t::TLS_DEFAULTS_CERT_FILE]);
         return Err(s.error(def, "needs \"ca_file\" (or \"ca_path\"): the authority that others are verified with"));
     }
 
@@ -80,10 +80,10 @@ pub(super) fn encryption(
 
     let authorities = rpc_files.ca.clone();
     let (tls, plaintext_warning) = rpc(s, server, verify_incoming_rpc, rpc_files)?;
-    let rpc_may_be_clear = s.on(&t::BOOTSTRAP)
+    let rpc_may_be_clear = s.bool(&t::BOOTSTRAP)
         && !https.is_empty()
         && !verify_incoming_rpc
-        && !VERIFIED_OUTGOING.iter().any(|def| s.on(def));
+        && !VERIFIED_OUTGOING.iter().any(|def| s.bool(def));
     let rules = tls::https_rules(warned)?;
 
     Ok(Encryption {
@@ -136,14 +136,14 @@ fn verifies_by_default(s: &Settings) -> bool {
         &t::TLS_DEFAULTS_VERIFY_INCOMING,
         &t::TLS_INTERNAL_RPC_VERIFY_INCOMING,
     ];
-    s.some_text(&t::GATEWAY_CONSUL).is_some() && options.iter().all(|def| s.some_on(def).is_none())
+    s.optional_string(&t::GATEWAY_CONSUL).is_some() && options.iter().all(|def| s.optional_bool(def).is_none())
 }
 
 /// Whether RPC and HTTPS require client certificates.
 fn verify_incoming(s: &Settings) -> (bool, bool) {
-    let verify = s.on(&t::VERIFY_INCOMING) || s.on(&t::TLS_DEFAULTS_VERIFY_INCOMING);
+    let verify = s.bool(&t::VERIFY_INCOMING) || s.bool(&t::TLS_DEFAULTS_VERIFY_INCOMING);
     // The newer, specific options take precedence over the general ones.
-    let verifies = |own: &Def, old: &Def| s.some_on(own).unwrap_or(verify) || s.on(old);
+    let verifies = |own: &Def, old: &Def| s.optional_bool(own).unwrap_or(verify) || s.bool(old);
     (
         verifies(&t::TLS_INTERNAL_RPC_VERIFY_INCOMING, &t::VERIFY_INCOMING_RPC),
         verifies(&t::TLS_HTTPS_VERIFY_INCOMING, &t::VERIFY_INCOMING_HTTPS),
@@ -158,8 +158,8 @@ fn rpc(s: &Settings, server: bool, verify: bool, files: Files) -> Result<(Option
     if !server || files.cert.is_some() {
         return Ok((Some(files), None));
     }
-    let ca = s.spelled([&t::CA_FILE, &t::CA_PATH, &t::TLS_DEFAULTS_CA_FILE, &t::TLS_DEFAULTS_CA_PATH]);
-    if verify || VERIFIED_OUTGOING.iter().any(|def| s.on(def)) {
+    let ca = s.first_set([&t::CA_FILE, &t::CA_PATH, &t::TLS_DEFAULTS_CA_FILE, &t::TLS_DEFAULTS_CA_PATH]);
+    if verify || VERIFIED_OUTGOING.iter().any(|def| s.bool(def)) {
         return Err(s.error(ca, "is set on a server without \"cert_file\" and \"key_file\": make them with `causeway tls cert create -server`"));
     }
     let text = "is set on a server without \"cert_file\" and \"key_file\": it serves checks and watches alone, and RPC is in clear";

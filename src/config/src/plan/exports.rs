@@ -10,7 +10,7 @@ use causeway_server::replicate::keys::loops::overlap;
 use causeway_util::network;
 
 use super::definitions::{Reader, for_each_object};
-use crate::options::{ConfigError, Def, Settings, nearest, table as t};
+use crate::options::{ConfigError, Def, Settings, closest_match, table as t};
 
 /// Keys of a block in `exports`.
 const EXPORT_KEYS: &[&str] = &[
@@ -101,7 +101,7 @@ fn block(reader: &Reader<'_>, datacenter: &str) -> Result<(Option<Rule>, Option<
     for text in reader.list("methods")? {
         methods.push(Family::parse(&text).ok_or_else(|| {
             let known = || Family::ALL.iter().map(|f| f.as_str());
-            let hint = nearest(&text, known()).map(|k| format!("; did you mean {k:?}?")).unwrap_or_default();
+            let hint = closest_match(&text, known()).map(|k| format!("; did you mean {k:?}?")).unwrap_or_default();
             reader
                 .error("methods", format!("holds {text:?}; known are {}{hint}", known().collect::<Vec<_>>().join(", ")))
         })?);
@@ -121,7 +121,7 @@ fn block(reader: &Reader<'_>, datacenter: &str) -> Result<(Option<Rule>, Option<
             .ok_or_else(|| reader.error("networks", format!("holds {text:?}; write networks as 10.0.0.0/8")))
     };
     let connections = Connect {
-        site: caller.clone(),
+        datacenter: caller.clone(),
         services: services.clone(),
         ports: ports("ports")?,
         udp_ports: ports("udp_ports")?,
@@ -155,7 +155,10 @@ fn block(reader: &Reader<'_>, datacenter: &str) -> Result<(Option<Rule>, Option<
     }
 
     // The default is read access.
-    Ok((Some(Rule { site: caller, services, kv, sessions, read: read || !write, write, methods, rate }), connects))
+    Ok((
+        Some(Rule { datacenter: caller, services, kv, sessions, read: read || !write, write, methods, rate }),
+        connects,
+    ))
 }
 
 fn check_services(reader: &Reader<'_>, services: &[String]) -> Result<(), ConfigError> {
@@ -225,7 +228,7 @@ pub fn kv_replication(s: &Settings, datacenter: &str) -> Result<Vec<Job>, Config
             }
 
             let token = reader.string("token")?;
-            if !Secret::fits(&token) {
+            if !Secret::is_valid(&token) {
                 return Err(reader.error("token", "holds characters that a token cannot have"));
             }
             jobs.push(Job { from, source, target, token: token.into() });
@@ -239,7 +242,7 @@ pub fn kv_replication(s: &Settings, datacenter: &str) -> Result<Vec<Job>, Config
 pub fn servers_only(s: &Settings, server: bool) -> Result<(), ConfigError> {
     let set = |def: &'static Def| s.raw(def).next().map(|(_, origin)| (def, origin.to_owned()));
     // The gateway of a Consul datacenter applies `exports` in place of servers.
-    let is_consuls = s.some_text(&t::GATEWAY_CONSUL).is_some();
+    let is_consuls = s.optional_string(&t::GATEWAY_CONSUL).is_some();
     if is_consuls && !exports(s, "")?.connect.is_empty() {
         let text =
             "allows \"connect\", but the gateway of a Consul datacenter carries no connections: remove that operation";
@@ -271,14 +274,14 @@ mod tests {
         let hcl = "exports {\n to = \"dc2\"\n services = [\"web\", \"api*\"]\n kv = [\"shared/\"]\n}\nexports {\n to = \"*\"\n kv = [\"*\"]\n sessions = true\n operations = [\"write\"]\n methods = [\"kv\"]\n rate = 50\n}";
         let want = vec![
             Rule {
-                site: "dc2".into(),
+                datacenter: "dc2".into(),
                 services: vec!["web".into(), "api*".into()],
                 kv: vec!["shared/".into()],
                 read: true,
                 ..Rule::default()
             },
             Rule {
-                site: "*".into(),
+                datacenter: "*".into(),
                 kv: vec![String::new()],
                 sessions: true,
                 write: true,
@@ -297,7 +300,7 @@ mod tests {
     #[test]
     fn connections_are_exported_apart_from_questions() {
         let read = |text: &str| exports(&settings(text), "dc1").map_err(|e| e.to_string());
-        let connect = vec![Connect { site: "dc2".into(), services: vec!["db".into()], ..Connect::default() }];
+        let connect = vec![Connect { datacenter: "dc2".into(), services: vec!["db".into()], ..Connect::default() }];
         let alone = "exports {\n to = \"dc2\"\n services = [\"db\"]\n operations = [\"connect\"]\n}\n";
         assert_eq!(read(alone), Ok(Policy { rules: None, connect: connect.clone() }), "closes nothing");
         let both = read(&alone.replace("connect", "connect\", \"read")).unwrap();

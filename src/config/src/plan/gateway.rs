@@ -101,12 +101,13 @@ pub(super) fn plan(s: &Settings, advertise: IpAddr, tls: Option<&Files>) -> Resu
     ];
 
     let Some(first) = keys.into_iter().find(|def| s.is_set(def)) else { return Ok(None) };
-    if !s.on(&t::GATEWAY_ENABLED) {
+    if !s.bool(&t::GATEWAY_ENABLED) {
         return Ok(None);
     }
 
     let mut files = tls.cloned().unwrap_or(Files { ca: Vec::new(), cert: None, key: None });
-    if let (Some(cert), Some(key)) = (s.some_text(&t::GATEWAY_CERT_FILE), s.some_text(&t::GATEWAY_KEY_FILE)) {
+    if let (Some(cert), Some(key)) = (s.optional_string(&t::GATEWAY_CERT_FILE), s.optional_string(&t::GATEWAY_KEY_FILE))
+    {
         files.cert = Some(cert.into());
         files.key = Some(key.into());
     }
@@ -114,7 +115,7 @@ pub(super) fn plan(s: &Settings, advertise: IpAddr, tls: Option<&Files>) -> Resu
         return Err(s.error(first, "makes this process a gateway, which needs \"ca_file\", \"cert_file\" and \"key_file\": make them with `causeway tls cert create -gateway`"));
     }
 
-    let listen = match s.text(&t::GATEWAY_LISTEN).as_str() {
+    let listen = match s.string(&t::GATEWAY_LISTEN).as_str() {
         "none" => None,
         text => Some(text.parse::<SocketAddr>().map_err(|_| {
             s.error(
@@ -140,12 +141,12 @@ pub(super) fn plan(s: &Settings, advertise: IpAddr, tls: Option<&Files>) -> Resu
         }
     }
 
-    let congestion = s.text(&t::GATEWAY_CONGESTION);
+    let congestion = s.string(&t::GATEWAY_CONGESTION);
     if !matches!(congestion.as_str(), "bbr" | "cubic") {
         return Err(s.error(&t::GATEWAY_CONGESTION, format!("is {congestion:?}; it must be bbr or cubic")));
     }
 
-    let proxy = match s.some_text(&t::GATEWAY_PROXY).as_deref() {
+    let proxy = match s.optional_string(&t::GATEWAY_PROXY).as_deref() {
         None => GatewayProxy::Environment,
         Some("none") => GatewayProxy::Off,
         // The error must not show the value, which may hold a password.
@@ -155,14 +156,14 @@ pub(super) fn plan(s: &Settings, advertise: IpAddr, tls: Option<&Files>) -> Resu
         ),
     };
 
-    let consul = match s.some_text(&t::GATEWAY_CONSUL) {
-        Some(_) if s.on(&t::SERVER) => {
+    let consul = match s.optional_string(&t::GATEWAY_CONSUL) {
+        Some(_) if s.bool(&t::SERVER) => {
             return Err(
                 s.error(&t::GATEWAY_CONSUL, "speaks for a datacenter without servers of Causeway, and this is one")
             );
         }
         Some(address) => {
-            let token = s.text(&t::GATEWAY_CONSUL_TOKEN);
+            let token = s.string(&t::GATEWAY_CONSUL_TOKEN);
             // Reports errors at startup, not at the first call.
             Consul::new("", &address, Some(token.as_str()).filter(|token| !token.is_empty())).map_err(|e| match e {
                 AddressError::Address => s.error(&t::GATEWAY_CONSUL, format!("is {address:?}; {e}")),
@@ -187,15 +188,15 @@ pub(super) fn plan(s: &Settings, advertise: IpAddr, tls: Option<&Files>) -> Resu
         listen,
         advertise: advertised,
         peers,
-        lan_port: u16::try_from(s.bounded(&t::GATEWAY_LAN_PORT, 0..=65535)?).unwrap_or(0),
+        lan_port: u16::try_from(s.integer_in(&t::GATEWAY_LAN_PORT, 0..=65535)?).unwrap_or(0),
         connect_from: s.is_set(&t::GATEWAY_CONNECT_FROM).then(|| s.networks(&t::GATEWAY_CONNECT_FROM)).transpose()?,
-        connect_without_token: s.on(&t::GATEWAY_CONNECT_WITHOUT_TOKEN),
+        connect_without_token: s.bool(&t::GATEWAY_CONNECT_WITHOUT_TOKEN),
         bbr: congestion == "bbr",
-        relay: s.on(&t::GATEWAY_RELAY),
-        qlog_dir: s.some_text(&t::GATEWAY_QLOG_DIR).map(PathBuf::from),
+        relay: s.bool(&t::GATEWAY_RELAY),
+        qlog_dir: s.optional_string(&t::GATEWAY_QLOG_DIR).map(PathBuf::from),
         send_tokens_to: tokens_to(s)?,
         tls: files,
-        ca_key: s.some_text(&t::GATEWAY_CA_KEY_FILE).map(PathBuf::from),
+        ca_key: s.optional_string(&t::GATEWAY_CA_KEY_FILE).map(PathBuf::from),
         proxy,
         consul,
     }))

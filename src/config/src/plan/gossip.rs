@@ -9,7 +9,7 @@ use super::address::expand;
 use crate::options::{ConfigError, Def, Settings, table as t};
 
 pub(super) fn keys(s: &Settings) -> Result<Vec<Vec<u8>>, ConfigError> {
-    let Some(text) = s.some_text(&t::ENCRYPT) else { return Ok(Vec::new()) };
+    let Some(text) = s.optional_string(&t::ENCRYPT) else { return Ok(Vec::new()) };
     let key = base64::decode(text.trim())
         .map_err(|_| s.error(&t::ENCRYPT, "is not base64: make a key with `causeway keygen`"))?;
     if !matches!(key.len(), 16 | 24 | 32) {
@@ -29,7 +29,7 @@ pub(super) fn timing(s: &Settings) -> Result<Timing, ConfigError> {
         }
         Ok(d)
     };
-    let small = |def: &Def| Ok::<u32, ConfigError>(u32::try_from(s.bounded(def, 1..=100)?).unwrap_or(1));
+    let small = |def: &Def| Ok::<u32, ConfigError>(u32::try_from(s.integer_in(def, 1..=100)?).unwrap_or(1));
 
     Ok(Timing {
         gossip_interval: positive(&t::GOSSIP_LAN_GOSSIP_INTERVAL)?,
@@ -39,7 +39,7 @@ pub(super) fn timing(s: &Settings) -> Result<Timing, ConfigError> {
         suspicion_mult: small(&t::GOSSIP_LAN_SUSPICION_MULT)?,
         retransmit_mult: small(&t::GOSSIP_LAN_RETRANSMIT_MULT)?,
         reconnect_timeout: s.duration(&t::RECONNECT_TIMEOUT),
-        coordinates: !s.on(&t::DISABLE_COORDINATES),
+        coordinates: !s.bool(&t::DISABLE_COORDINATES),
         ..Timing::default()
     })
 }

@@ -21,17 +21,17 @@ pub(super) struct Identity {
 }
 
 pub(super) fn identity(s: &Settings) -> Result<Identity, ConfigError> {
-    let datacenter = name::own_datacenter(&s.text(&t::DATACENTER)).map_err(|e| s.error(&t::DATACENTER, e))?;
-    let node_name = s.some_text(&t::NODE_NAME).unwrap_or_else(host_name);
+    let datacenter = name::own_datacenter(&s.string(&t::DATACENTER)).map_err(|e| s.error(&t::DATACENTER, e))?;
+    let node_name = s.optional_string(&t::NODE_NAME).unwrap_or_else(host_name);
     name::node(&node_name).map_err(|e| s.error(&t::NODE_NAME, e))?;
-    let node_id = s.some_text(&t::NODE_ID).map(|id| id.to_ascii_lowercase());
+    let node_id = s.optional_string(&t::NODE_ID).map(|id| id.to_ascii_lowercase());
     if let Some(id) = &node_id
         && !uuid::is_valid(id)
     {
         return Err(s.error(&t::NODE_ID, format!("is {id:?}; it must be a UUID of 36 characters")));
     }
-    let data_dir = s.some_text(&t::DATA_DIR).map(|dir| own_directory(dir.into()));
-    if data_dir.is_none() && !s.on(&t::DEV_MODE) {
+    let data_dir = s.optional_string(&t::DATA_DIR).map(|dir| own_directory(dir.into()));
+    if data_dir.is_none() && !s.bool(&t::DEV_MODE) {
         return Err(ConfigError::new(
             "configuration",
             "key \"data_dir\" is missing: say where state is kept (-data-dir DIR)",

@@ -76,7 +76,7 @@ fn bind(check: &Checker<'_>) -> Result<IpAddr, ConfigError> {
             return Err(s.error(&t::BIND_ADDR, format!("names {}; it must be one address", several.join(", "))));
         }
     };
-    let is_local = s.on(&t::DEV_MODE) && !s.is_set(&t::BIND_ADDR);
+    let is_local = s.bool(&t::DEV_MODE) && !s.is_set(&t::BIND_ADDR);
     Ok(if is_local { IpAddr::V4(Ipv4Addr::LOCALHOST) } else { bind })
 }
 

@@ -13,8 +13,7 @@ pub struct Sources {
     /// Format of files without a known extension.
     pub format: Option<Format>,
     /// Pieces of HCL (`-hcl`).
-    // rename-later: inline_hcl
-    pub pieces: Vec<String>,
+    pub inline_hcl: Vec<String>,
     /// Flags of options, with their values.
     pub flags: Vec<(&'static str, String)>,
     /// Accept a configuration without `data_dir`, to validate incomplete files.
@@ -28,17 +27,17 @@ impl Sources {
         for path in &self.paths {
             settings.read(path, self.format)?;
         }
-        for text in &self.pieces {
+        for text in &self.inline_hcl {
             settings.read_text("flag -hcl", text, true)?;
         }
         for (name, value) in &self.flags {
             if let Some(def) = find_flag(name) {
-                settings.flag(def, value)?;
+                settings.set_flag(def, value)?;
             }
         }
         if self.partial && !settings.is_set(&table::DATA_DIR) {
             settings.warn("key \"data_dir\" is not set: an agent needs it, here or as -data-dir".to_owned());
-            settings.flag(&table::DATA_DIR, "elsewhere")?;
+            settings.set_flag(&table::DATA_DIR, "elsewhere")?;
         }
         plan(&settings)
     }

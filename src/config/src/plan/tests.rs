@@ -13,8 +13,8 @@ fn old_spellings_of_access_control_hold_and_do_not_leave_it_open() {
     )
     .unwrap();
     let s = &p.settings;
-    assert!(s.on(&t::ACL_ENABLED));
-    let texts = [&t::PRIMARY_DATACENTER, &t::ACL_DEFAULT_POLICY, &t::ACL_TOKENS_DEFAULT].map(|def| s.text(def));
+    assert!(s.bool(&t::ACL_ENABLED));
+    let texts = [&t::PRIMARY_DATACENTER, &t::ACL_DEFAULT_POLICY, &t::ACL_TOKENS_DEFAULT].map(|def| s.string(def));
     assert_eq!(texts, ["dc1", "deny", "a"]);
     assert_eq!(s.duration(&t::ACL_TOKEN_TTL), std::time::Duration::from_secs(9));
     assert_eq!(s.warnings().len(), 4, "{:?}", s.warnings());
@@ -26,7 +26,7 @@ fn old_spellings_of_access_control_hold_and_do_not_leave_it_open() {
         let text =
             format!(r#"{{"data_dir":"/d","bind_addr":"127.0.0.1",{more},"acl_datacenter":"dc1","acl_token":"a"}}"#);
         let s = plan_of(&text).unwrap().settings;
-        assert_eq!((s.on(&t::ACL_ENABLED), s.text(&t::ACL_TOKENS_DEFAULT).as_str()), (false, "b"));
+        assert_eq!((s.bool(&t::ACL_ENABLED), s.string(&t::ACL_TOKENS_DEFAULT).as_str()), (false, "b"));
     }
 }
 
@@ -177,18 +177,18 @@ fn certificates_of_agents() {
     let of = |text: &str| plan_of(&format!(r#"{{"data_dir":"/d",{text}}}"#));
     let names = r#""auto_encrypt":{"tls":true,"dns_san":["web.example.net"],"ip_san":["10.0.0.1"]}"#;
     let p = of(&format!(r#""ca_file":"a","ports":{{"https":1}},{names}"#)).unwrap_or_else(|e| panic!("{e}"));
-    let asks = p.asks.unwrap();
+    let asks = p.certificate_request.unwrap();
     assert_eq!((asks.names.len(), asks.ips.len(), asks.file), (1, 1, "/d/auto-encrypt.pem".into()));
-    assert!(p.signs.is_none() && p.tls.unwrap().cert.is_none());
+    assert!(p.agent_certificate_ttl.is_none() && p.tls.unwrap().cert.is_none());
     let own = of(&format!(r#""ca_file":"a","cert_file":"b","key_file":"c",{names}"#)).unwrap_or_else(|e| panic!("{e}"));
-    assert!(own.asks.is_none(), "it has one");
+    assert!(own.certificate_request.is_none(), "it has one");
     let p = of(names).unwrap_or_else(|e| panic!("{e}"));
-    assert!(p.asks.is_none() && p.settings.warnings().iter().any(|w| w.contains("ca_file")));
+    assert!(p.certificate_request.is_none() && p.settings.warnings().iter().any(|w| w.contains("ca_file")));
     let server = r#""server":true,"ca_file":"a","cert_file":"b","key_file":"c""#;
     let p = of(&format!(r#"{server},"auto_encrypt":{{"allow_tls":true}}"#)).unwrap_or_else(|e| panic!("{e}"));
-    assert_eq!(p.signs, Some(std::time::Duration::from_secs(72 * 3600)));
+    assert_eq!(p.agent_certificate_ttl, Some(std::time::Duration::from_secs(72 * 3600)));
     let p = of(r#""server":true,"auto_encrypt":{"allow_tls":true}"#).unwrap_or_else(|e| panic!("{e}"));
-    assert!(p.signs.is_none() && p.settings.warnings().iter().any(|w| w.contains("cert_file")));
+    assert!(p.agent_certificate_ttl.is_none() && p.settings.warnings().iter().any(|w| w.contains("cert_file")));
     for (text, expected) in [
         (format!(r#"{server},"auto_encrypt":{{"tls":true}}"#), "no servers"),
         (r#""auto_encrypt":{"allow_tls":true}"#.to_owned(), "is for servers"),

@@ -14,7 +14,8 @@ const KEYS: &[&str] = &["name", "secret", "rules", "datacenters"];
 /// Reads the blocks. Names and secrets must be unique.
 pub fn initial(s: &Settings) -> Result<Vec<InitialToken>, ConfigError> {
     let mut all: Vec<InitialToken> = Vec::new();
-    let first = [&t::ACL_TOKENS_INITIAL_MANAGEMENT, &t::ACL_TOKENS_MASTER].into_iter().find_map(|def| s.some_text(def));
+    let first =
+        [&t::ACL_TOKENS_INITIAL_MANAGEMENT, &t::ACL_TOKENS_MASTER].into_iter().find_map(|def| s.optional_string(def));
     for (v, origin) in s.raw(&t::ACL_INITIAL_TOKENS) {
         for_each_object(v, origin, t::ACL_INITIAL_TOKENS.key, &mut |object| {
             let reader = Reader::new(origin, t::ACL_INITIAL_TOKENS.key, object);

@@ -63,12 +63,11 @@ const HARMLESS: &[&str] = &[
 
 /// A watch, or a list of them, as it may be shown. Every value that is not known to be harmless is hidden: tokens, headers, the
 /// arguments of commands, and all of a URL but its host.
-// rename-later: redacted
-pub fn shown(watch: &Value) -> Value {
+pub fn redacted(watch: &Value) -> Value {
     let field = |(key, value): (&String, &Value)| {
         let shown = match (key.as_str(), value) {
             (key, _) if HARMLESS.contains(&key) => value.clone(),
-            ("http_handler_config", _) => shown(value),
+            ("http_handler_config", _) => redacted(value),
             ("path", Value::String(url)) => redact::origin(url).into(),
             ("args", Value::Array(args)) => {
                 args.iter().enumerate().map(|(at, arg)| if at == 0 { arg.clone() } else { "hidden".into() }).collect()
@@ -78,7 +77,7 @@ pub fn shown(watch: &Value) -> Value {
         (key.clone(), shown)
     };
     match watch {
-        Value::Array(all) => all.iter().map(shown).collect(),
+        Value::Array(all) => all.iter().map(redacted).collect(),
         Value::Object(fields) => Value::Object(fields.iter().map(field).collect()),
         Value::Null => Value::Null,
         _ => "hidden".into(),

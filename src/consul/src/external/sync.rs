@@ -22,8 +22,7 @@ const FIRST_VIEW_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Keeps the instances of these services registered in Consul's catalog, and removes earlier registrations of others. Ends only if there
 /// is nothing to do.
-// rename-later: run
-pub async fn keep(consul: Consul, views: Views, services: Vec<Remote>) {
+pub async fn run(consul: Consul, views: Views, services: Vec<Remote>) {
     let mut current: Option<(Instant, Entries)> = None;
     let mut last_error = String::new();
     loop {

@@ -14,7 +14,7 @@ pub(super) fn guarded(gateway: Channel, tunnel_admission: Channel, datacenter: &
     let refusal = Channel::closed(Reason::Denied.status("only servers may ask a gateway to diagnose its links"));
     Channel::from_fn(move |request: Request| {
         let is_agent = |peer: &Peer| {
-            peer.verified && ![Role::Server, Role::Gateway].into_iter().any(|role| peer.is(role, &datacenter))
+            peer.verified && ![Role::Server, Role::Gateway].into_iter().any(|role| peer.has_role(role, &datacenter))
         };
         let channel = match request.uri().path() {
             tunnel::OPEN => tunnel_admission.clone(),
@@ -27,7 +27,7 @@ pub(super) fn guarded(gateway: Channel, tunnel_admission: Channel, datacenter: &
 
 #[cfg(test)]
 mod tests {
-    use causeway_proto::method::SITES;
+    use causeway_proto::method::LIST_DATACENTERS;
     use causeway_proto::peer::Identity;
 
     use super::*;
@@ -39,7 +39,7 @@ mod tests {
         for (role, path, expected) in [
             (Role::Agent, tunnel::OPEN, Reason::Overloaded),
             (Role::Agent, EXAMINE, Reason::Denied),
-            (Role::Agent, SITES, Reason::NoPath),
+            (Role::Agent, LIST_DATACENTERS, Reason::NoPath),
             (Role::Server, EXAMINE, Reason::NoPath),
         ] {
             let mut request = Request::default();
@@ -47,7 +47,7 @@ mod tests {
             let identities = vec![Identity { role, datacenter: "dc1".into(), domain: "consul".into() }];
             request.extensions_mut().insert(Peer { identities, ..Peer::in_process() });
             let status = tonic::Status::from_header_map(channel.call(request).await.unwrap().headers()).unwrap();
-            assert_eq!(Reason::of(&status), expected, "{role:?} calls {path}");
+            assert_eq!(Reason::from_status(&status), expected, "{role:?} calls {path}");
         }
     }
 }

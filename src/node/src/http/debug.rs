@@ -168,12 +168,12 @@ const CIRCONUS: &[(&str, &Def)] = &[
 
 fn value(settings: &Settings, def: &Def) -> Setting {
     match def.kind {
-        Kind::Flag => Setting::Bool(settings.on(def)),
-        Kind::Number => Setting::Int(settings.number(def)),
+        Kind::Flag => Setting::Bool(settings.bool(def)),
+        Kind::Number => Setting::Int(settings.integer(def)),
         Kind::Duration => Setting::Text(causeway_util::duration::format(settings.duration(def))),
         Kind::List => Setting::List(settings.list(def).iter().map(|item| text(redact::setting(item))).collect()),
         Kind::Map => Setting::Map(settings.map(def).into_iter().map(|(k, v)| (k, Setting::Text(v))).collect()),
-        Kind::Text | Kind::Raw => text(redact::setting(&settings.text(def))),
+        Kind::Text | Kind::Raw => text(redact::setting(&settings.string(def))),
     }
 }
 
@@ -291,12 +291,12 @@ pub fn config(plan: &Plan, rows: Vec<(String, Setting)>) -> Vec<(String, Setting
         ("AllowedPrefixes", filtered('+')),
         ("BlockedPrefixes", filtered('-')),
         ("CirconusAPIToken", text("hidden")),
-        ("CirconusSubmissionURL", text(redact::origin(&s.text(&t::CIRCONUS_SUBMISSION_URL)))),
+        ("CirconusSubmissionURL", text(redact::origin(&s.string(&t::CIRCONUS_SUBMISSION_URL)))),
         ("Disable", Setting::Bool(false)),
         ("DisableHostname", value(s, &t::TELEMETRY_DISABLE_HOSTNAME)),
         ("DogstatsdAddr", value(s, &t::TELEMETRY_DOGSTATSD_ADDR)),
         ("DogstatsdTags", value(s, &t::TELEMETRY_DOGSTATSD_TAGS)),
-        ("FilterDefault", Setting::Bool(s.some_on(&t::TELEMETRY_FILTER_DEFAULT).unwrap_or(true))),
+        ("FilterDefault", Setting::Bool(s.optional_bool(&t::TELEMETRY_FILTER_DEFAULT).unwrap_or(true))),
         ("MetricsPrefix", text("consul")),
         ("PrometheusRetentionTime", value(s, &t::TELEMETRY_PROMETHEUS_RETENTION_TIME)),
         ("StatsdAddr", value(s, &t::TELEMETRY_STATSD_ADDRESS)),
@@ -312,7 +312,7 @@ pub fn config(plan: &Plan, rows: Vec<(String, Setting)>) -> Vec<(String, Setting
         ("CheckDeregisterIntervalMin", text("1m0s")),
         ("CheckReapInterval", text("30s")),
         ("Checks", Setting::List(plan.definitions.checks.iter().map(check).collect())),
-        ("ClientAddrs", Setting::List(s.text(&t::CLIENT_ADDR).split_whitespace().map(text).collect())),
+        ("ClientAddrs", Setting::List(s.string(&t::CLIENT_ADDR).split_whitespace().map(text).collect())),
         ("ConfigEntryBootstrap", blocks(s, &t::CONFIG_ENTRIES, config_entry)),
         ("DNSAltDomain", text(plan.alt_domain.clone().unwrap_or_default())),
         (
@@ -326,9 +326,9 @@ pub fn config(plan: &Plan, rows: Vec<(String, Setting)>) -> Vec<(String, Setting
         ),
         (
             "RPCRateLimit",
-            s.text(&t::LIMITS_RPC_RATE).parse().map_or_else(|_| value(s, &t::LIMITS_RPC_RATE), Setting::Int),
+            s.string(&t::LIMITS_RPC_RATE).parse().map_or_else(|_| value(s, &t::LIMITS_RPC_RATE), Setting::Int),
         ),
-        ("DevMode", Setting::Bool(s.on(&t::DEV_MODE))),
+        ("DevMode", Setting::Bool(s.bool(&t::DEV_MODE))),
         ("DisableAnonymousSignature", Setting::Bool(true)),
         ("DisableUpdateCheck", Setting::Bool(true)),
         ("GRPCAddrs", Setting::List(Vec::new())),
@@ -361,14 +361,14 @@ pub fn config(plan: &Plan, rows: Vec<(String, Setting)>) -> Vec<(String, Setting
         ("SkipLeaveOnInt", Setting::Bool(!plan.leave_on_interrupt)),
         (
             "TLSCipherSuites",
-            Setting::List(s.text(&t::TLS_CIPHER_SUITES).split(',').filter(|n| !n.is_empty()).map(text).collect()),
+            Setting::List(s.string(&t::TLS_CIPHER_SUITES).split(',').filter(|n| !n.is_empty()).map(text).collect()),
         ),
         ("TaggedAddresses", Setting::Map(tagged.into_iter().collect())),
         ("Telemetry", map(telemetry)),
         ("VerifyIncomingHTTPS", Setting::Bool(plan.verify_incoming_https)),
-        ("Version", text(causeway_config::version::SPOKEN)),
+        ("Version", text(causeway_config::version::CONSUL)),
         ("VersionPrerelease", text("")),
-        ("Watches", blocks(s, &t::WATCHES, watches::shown)),
+        ("Watches", blocks(s, &t::WATCHES, watches::redacted)),
     ];
 
     all.extend(more.into_iter().map(|(name, value)| (name.to_owned(), value)));

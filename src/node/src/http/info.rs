@@ -32,14 +32,14 @@ pub fn info(plan: &Plan, node_id: &str) -> Info {
         .collect();
 
     let rows = [
-        ("ACLsEnabled", Setting::Bool(s.on(&t::ACL_ENABLED))),
+        ("ACLsEnabled", Setting::Bool(s.bool(&t::ACL_ENABLED))),
         ("AdvertiseAddrLAN", text(plan.advertise.to_string())),
         ("AdvertiseAddrWAN", text(plan.advertise_wan.to_string())),
         ("BindAddr", text(plan.bind.to_string())),
         // Consul shows `bootstrap_expect = 1` as `bootstrap`.
         ("Bootstrap", Setting::Bool(plan.bootstrap || plan.bootstrap_expect == 1)),
         ("BootstrapExpect", Setting::Int(if plan.bootstrap_expect == 1 { 0 } else { plan.bootstrap_expect as i64 })),
-        ("CheckOutputMaxSize", Setting::Int(s.number(&t::CHECK_OUTPUT_MAX_SIZE))),
+        ("CheckOutputMaxSize", Setting::Int(s.integer(&t::CHECK_OUTPUT_MAX_SIZE))),
         ("CheckUpdateInterval", go(s.duration(&t::CHECK_UPDATE_INTERVAL))),
         ("ConnectEnabled", Setting::Bool(false)),
         ("DNSAddrs", listens(&plan.dns, &["tcp", "udp"])),
@@ -47,14 +47,14 @@ pub fn info(plan: &Plan, node_id: &str) -> Info {
         ("DNSPort", port(&plan.dns)),
         ("DataDir", text(plan.data_dir.as_ref().map(|d| d.display().to_string()).unwrap_or_default())),
         ("Datacenter", text(plan.datacenter.clone())),
-        ("EnableLocalScriptChecks", Setting::Bool(s.on(&t::ENABLE_LOCAL_SCRIPT_CHECKS))),
-        ("EnableRemoteScriptChecks", Setting::Bool(s.on(&t::ENABLE_SCRIPT_CHECKS))),
+        ("EnableLocalScriptChecks", Setting::Bool(s.bool(&t::ENABLE_LOCAL_SCRIPT_CHECKS))),
+        ("EnableRemoteScriptChecks", Setting::Bool(s.bool(&t::ENABLE_SCRIPT_CHECKS))),
         ("GRPCPort", Setting::Int(-1)),
         ("HTTPAddrs", listens(&http, &["tcp"])),
         ("HTTPSAddrs", listens(&plan.https, &["tcp"])),
         ("HTTPPort", port(&http)),
         ("HTTPSPort", port(&plan.https)),
-        ("KVMaxValueSize", Setting::Int(s.number(&t::LIMITS_KV_MAX_VALUE_SIZE))),
+        ("KVMaxValueSize", Setting::Int(s.integer(&t::LIMITS_KV_MAX_VALUE_SIZE))),
         ("NodeID", text(node_id.to_owned())),
         ("NodeName", text(plan.node_name.clone())),
         ("SerfPortLAN", Setting::Int(i64::from(plan.gossip_bind.port()))),
@@ -68,15 +68,15 @@ pub fn info(plan: &Plan, node_id: &str) -> Info {
         node_id: node_id.to_owned(),
         datacenter: plan.datacenter.clone(),
         server: plan.server,
-        version: version::SPOKEN.to_owned(),
-        revision: format!("causeway-{}", version::OURS),
+        version: version::CONSUL.to_owned(),
+        revision: format!("causeway-{}", version::CAUSEWAY),
         build_date: version::build_date(),
         advertise: Some(plan.advertise),
         host_name: host_name(),
         meta: Arc::new(RwLock::new(plan.node_meta.clone())),
         bootstrap: plan.bootstrap,
-        acl_default_policy: if s.on(&t::ACL_ENABLED) {
-            s.text_or_default(&t::ACL_DEFAULT_POLICY)
+        acl_default_policy: if s.bool(&t::ACL_ENABLED) {
+            s.string_or_default(&t::ACL_DEFAULT_POLICY)
         } else {
             String::new()
         },

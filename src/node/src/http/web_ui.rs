@@ -10,10 +10,10 @@ use causeway_http::web_ui::Settings;
 /// Reads the settings; `None`: the web interface is off.
 pub(crate) fn settings(plan: &Plan) -> Result<Option<Settings>, ConfigError> {
     let s = &plan.settings;
-    let enabled = s.some_on(&t::UI_ENABLED).or(s.some_on(&t::LEGACY_UI)).unwrap_or(s.on(&t::UI_ENABLED));
+    let enabled = s.optional_bool(&t::UI_ENABLED).or(s.optional_bool(&t::LEGACY_UI)).unwrap_or(s.bool(&t::UI_ENABLED));
 
     let path = if s.is_set(&t::UI_CONTENT_PATH) { &t::UI_CONTENT_PATH } else { &t::LEGACY_UI_CONTENT_PATH };
-    let content_path = s.some_text(path).unwrap_or_else(|| s.text(&t::UI_CONTENT_PATH));
+    let content_path = s.optional_string(path).unwrap_or_else(|| s.string(&t::UI_CONTENT_PATH));
     let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '/');
     let first = content_path.trim_start_matches('/').split('/').next().unwrap_or_default();
     if !content_path.chars().all(allowed) || content_path.contains("//") || first == "v1" {
@@ -39,14 +39,14 @@ pub(crate) fn settings(plan: &Plan) -> Result<Option<Settings>, ConfigError> {
 
     Ok(enabled.then(|| Settings {
         content_path,
-        dir: s.some_text(s.spelled([&t::UI_DIR, &t::LEGACY_UI_DIR])).map(PathBuf::from),
+        dir: s.optional_string(s.first_set([&t::UI_DIR, &t::LEGACY_UI_DIR])).map(PathBuf::from),
         dashboard,
         links,
         datacenter: plan.datacenter.clone(),
         node: plan.node_name.clone(),
         domain: plan.domain.clone(),
-        version: version::OURS.to_owned(),
-        acls: s.on(&t::ACL_ENABLED),
-        denies: s.on(&t::ACL_ENABLED) && s.text_or_default(&t::ACL_DEFAULT_POLICY) == "deny",
+        version: version::CAUSEWAY.to_owned(),
+        acls: s.bool(&t::ACL_ENABLED),
+        denies: s.bool(&t::ACL_ENABLED) && s.string_or_default(&t::ACL_DEFAULT_POLICY) == "deny",
     }))
 }

@@ -40,11 +40,11 @@ impl Sinks {
     /// Reads and validates the configuration.
     pub fn of(s: &Settings) -> Result<Self, ConfigError> {
         let named = |text: &str| text.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
-        let address = |def: &Def| match s.some_text(def) {
+        let address = |def: &Def| match s.optional_string(def) {
             Some(text) if !named(&text) => Err(s.error(def, format!("is {text:?}; write host:port"))),
             text => Ok(text),
         };
-        let dogstatsd = match s.some_text(&t::TELEMETRY_DOGSTATSD_ADDR) {
+        let dogstatsd = match s.optional_string(&t::TELEMETRY_DOGSTATSD_ADDR) {
             Some(text) if text.strip_prefix(UNIX_PREFIX).is_some_and(|path| path.starts_with('/')) => Some(text),
             Some(text) if !named(&text) => {
                 let text = format!("is {text:?}; write host:port or unix:///path");
@@ -232,7 +232,7 @@ mod tests {
         let socket = UnixDatagram::bind(&path).unwrap();
         let of = |address: &str| {
             let mut settings = Settings::default();
-            settings.flag(&t::TELEMETRY_DOGSTATSD_ADDR, address).unwrap();
+            settings.set_flag(&t::TELEMETRY_DOGSTATSD_ADDR, address).unwrap();
             Sinks::of(&settings).map_err(|e| e.to_string())
         };
         of(&format!("unix://{}", path.display())).unwrap().send(&measured()).await;

@@ -12,13 +12,13 @@ impl World {
         let forgotten = std::mem::take(&mut self.gateways[i].forgotten);
         let station = &self.gateways[i];
         for (datacenter, gateway) in forgotten {
-            self.invariants.taken.remove(&(i, station.life, datacenter, gateway));
+            self.invariants.taken.remove(&(i, station.incarnation, datacenter, gateway));
         }
 
         for mut record in updates {
             record.told_by.clear();
             let state = (record.incarnation, record.version);
-            let key = (i, station.life, record.datacenter.clone(), record.gateway.clone());
+            let key = (i, station.incarnation, record.datacenter.clone(), record.gateway.clone());
             let before = self.invariants.taken.insert(key, state);
             assert!(
                 before.is_none_or(|b| b < state),
@@ -54,7 +54,7 @@ impl World {
                 self.turned += 1;
                 route = self.gateways[at].paths(&passed).get(target).and_then(|routes| routes.first()).cloned();
             }
-            let Some(link) = route.and_then(|route| self.gateways[at].held.get(&route.conn)) else {
+            let Some(link) = route.and_then(|route| self.gateways[at].connections.get(&route.conn)) else {
                 return (seen, false);
             };
             at = self.wires[link.wire].ends[1 - link.end].station;
@@ -90,7 +90,7 @@ impl World {
             let at = self.at();
             let station = &mut self.gateways[i];
             for datacenter in gone {
-                let linked = station.held.values().any(|link| link.datacenter == datacenter);
+                let linked = station.connections.values().any(|link| link.datacenter == datacenter);
                 assert!(!linked, "{at}: {i} has a link to {datacenter}, which was removed");
                 let route = station.table().get(&datacenter);
                 assert!(route.is_none(), "{at}: {i} has a way to {datacenter}, which was removed: {route:?}");
@@ -99,8 +99,7 @@ impl World {
     }
 
     /// Living datacenters that have a path to this one.
-    // rename-later: gateways_reaching
-    pub fn who_reaches(&mut self, target: usize) -> Vec<usize> {
+    pub fn gateways_reaching(&mut self, target: usize) -> Vec<usize> {
         let name = self.gateways[target].plan.datacenter.clone();
         (0..self.gateways.len())
             .filter(|i| *i != target && self.gateways[*i].alive && self.gateways[*i].table().contains_key(&name))
@@ -142,7 +141,7 @@ impl World {
         let own: Vec<GatewayRecord> = members.iter().map(|i| self.gateways[*i].directory.own().clone()).collect();
         for i in members {
             let station = &self.gateways[i];
-            let mut known = station.directory.sites();
+            let mut known = station.directory.all_records();
             known.iter_mut().for_each(|other| other.told_by.clear());
             for record in &own {
                 if !known.contains(record) {

@@ -61,7 +61,7 @@ impl World {
 
     /// Stops a gateway gracefully: it informs the others first.
     pub fn stop(&mut self, i: usize, leave: bool, back: Option<Duration>) {
-        let ends: Vec<(usize, usize)> = self.gateways[i].held.values().map(|h| (h.wire, h.end)).collect();
+        let ends: Vec<(usize, usize)> = self.gateways[i].connections.values().map(|h| (h.wire, h.end)).collect();
         if leave {
             self.gateways[i].directory.leave();
         }
@@ -86,7 +86,7 @@ impl World {
         let gateways = self.gateways.iter().enumerate();
         self.removed.extend(gateways.filter(|(_, it)| it.plan.datacenter == datacenter).map(|(i, _)| i));
         let notice = Notice { datacenter, removed: true, version: 1, ..Notice::default() };
-        self.gateways[by].hear_removals(self.now, &[notice]);
+        self.gateways[by].apply_removals(self.now, &[notice]);
         self.settle(by);
     }
 
@@ -112,7 +112,7 @@ impl World {
         }
         let old = &self.gateways[i];
         let plan = old.plan.clone();
-        let incarnation = old.life + 1;
+        let incarnation = old.incarnation + 1;
         let clock = old.clock;
         let membership = old.membership.clone();
         let disk = if self.rng.random_bool(0.7) { old.disk.clone() } else { Vec::new() };

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use super::SOON;
+use super::TEST_TIMEOUT;
 
 #[derive(Debug, Clone)]
 pub struct Answer {
@@ -60,8 +60,8 @@ pub fn request_at<S: Read + Write>(
     headers: &[(&str, &str)],
     body: &[u8],
 ) -> Answer {
-    let timeout = if path.contains("wait=") { BLOCKING_QUERY_TIMEOUT } else { SOON };
-    let connected = TcpStream::connect_timeout(&address, SOON).and_then(|stream| {
+    let timeout = if path.contains("wait=") { BLOCKING_QUERY_TIMEOUT } else { TEST_TIMEOUT };
+    let connected = TcpStream::connect_timeout(&address, TEST_TIMEOUT).and_then(|stream| {
         stream.set_read_timeout(Some(timeout))?;
         Ok(stream)
     });

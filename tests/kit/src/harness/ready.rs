@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use tempfile::TempDir;
 
-use super::{POLL_INTERVAL, SOON};
+use super::{POLL_INTERVAL, TEST_TIMEOUT};
 
 /// The socket on which one process reports that it is ready.
 pub struct Notice {
@@ -37,7 +37,7 @@ impl Notice {
             if child.try_wait().unwrap().is_some() {
                 return false;
             }
-            assert!(began.elapsed() < SOON, "{name} was not ready within {SOON:?}");
+            assert!(began.elapsed() < TEST_TIMEOUT, "{name} was not ready within {TEST_TIMEOUT:?}");
         }
     }
 }

@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpStream};
 use hickory_proto::rr::RecordType;
 use serde_json::json;
 
-use super::{Dir, Node, Part, SOON, wait};
+use super::{Dir, Node, NodeKind, TEST_TIMEOUT, wait};
 
 /// A server and its memory at rest.
 pub struct Target {
@@ -31,7 +31,7 @@ impl Target {
     /// As [`Target::start`], with more configuration keys.
     pub fn start_with(name: &str, more: &serde_json::Value) -> Self {
         let dir = Dir::new(name);
-        let mut node = Node::new("one", "dc1", Part::Server, &dir.0);
+        let mut node = Node::new("one", "dc1", NodeKind::Server, &dir.0);
         let mut config = json!({
             "node_name": "one", "data_dir": node.dir.join("data"), "server": true, "bootstrap": true,
             "bind_addr": "127.0.0.1", "client_addr": "127.0.0.1",
@@ -50,16 +50,16 @@ impl Target {
 
     /// Waits until valid requests are answered on all ports.
     pub fn answers(&self) {
-        wait("a write and a read", SOON, || {
+        wait("a write and a read", TEST_TIMEOUT, || {
             self.node.put("/v1/kv/alive", "yes").ok()?;
             let read = self.node.get("/v1/kv/alive?raw").ok()?;
             if read.body == b"yes" { Ok(()) } else { Err(read.text()) }
         });
-        wait("the node by DNS", SOON, || match self.node.dig("one.node.consul.", RecordType::A)? {
+        wait("the node by DNS", TEST_TIMEOUT, || match self.node.dig("one.node.consul.", RecordType::A)? {
             reply if reply.answers.len() == 1 => Ok(()),
             reply => Err(format!("{reply:?}")),
         });
-        wait("the node among its members", SOON, || {
+        wait("the node among its members", TEST_TIMEOUT, || {
             let members = self.node.get("/v1/agent/members").json()?;
             if members.as_array().map(Vec::len) == Some(1) { Ok(()) } else { Err(members.to_string()) }
         });
@@ -76,7 +76,7 @@ impl Target {
         assert!(!self.node.log().contains("panicked"), "{}", self.node.log());
         let before = self.resident_kib;
         // The allocator returns freed memory to the system with a delay.
-        wait("memory is given back", SOON, || match resident_kib(&self.node) {
+        wait("memory is given back", TEST_TIMEOUT, || match resident_kib(&self.node) {
             // Unknown on this system.
             0 => Ok(()),
             now if now <= before + (more_mib << 10) => Ok(()),
@@ -86,8 +86,8 @@ impl Target {
 
     pub fn tcp(&self, port: u16) -> TcpStream {
         let stream = TcpStream::connect(SocketAddr::from(([127, 0, 0, 1], port))).unwrap();
-        stream.set_read_timeout(Some(SOON)).unwrap();
-        stream.set_write_timeout(Some(SOON)).unwrap();
+        stream.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
+        stream.set_write_timeout(Some(TEST_TIMEOUT)).unwrap();
         stream
     }
 }

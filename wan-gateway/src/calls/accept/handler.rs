@@ -26,7 +26,7 @@ use super::check;
 use crate::calls::admission::Class;
 use crate::calls::frame::Item;
 use crate::calls::stream::{Incoming, Outgoing};
-use crate::calls::tunnel::connections::Flows;
+use crate::calls::tunnel::connections::Tunnel;
 use crate::calls::{admission, credentials, frame, relay};
 use crate::link::connection::handle::{INITIAL_MAX_STREAMS, Link};
 use crate::link::peer_limits::PeerBudget;
@@ -55,7 +55,7 @@ pub(crate) struct CallHandler {
     pub(crate) budget: Arc<PeerBudget>,
     pub(crate) request_limit: usize,
     /// Serves flows that have no connection of their own.
-    pub(crate) flows: Flows,
+    pub(crate) flows: Tunnel,
     /// Serves relayed streams; `None` on a relayed link, which carries calls only.
     pub(crate) relay: Option<relay::streams::RelayHandler>,
     /// Traffic of the link.
@@ -197,7 +197,7 @@ async fn answer(handler: &CallHandler, request: Request, out: Outgoing, class: C
         Err(broken) => {
             tracing::debug!(datacenter = %handler.from, why = %broken, "no local server answered a call from another datacenter");
             let status = match class.kind {
-                Kind::Write => Reason::Doubtful
+                Kind::Write => Reason::OutcomeUnknown
                     .status(format!("{}; the write may or may not have happened", rejection::UNREACHABLE)),
                 _ => Reason::Unreachable.status(rejection::UNREACHABLE),
             };

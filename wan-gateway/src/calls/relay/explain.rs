@@ -16,7 +16,7 @@ const MAX_CANDIDATES: usize = 24;
 pub struct LinkSummary {
     /// Its transport.
     pub kind: TransportKind,
-    /// Its path, as in `SiteStatus.path`.
+    /// Its path, as in `GatewayStatus.path`.
     pub path: String,
     /// Gateway at the other end; empty: not known yet.
     pub gateway: String,
@@ -34,8 +34,7 @@ pub struct KnownPaths<'a> {
     /// Existing links.
     pub links: Vec<LinkSummary>,
     /// Relay paths, cheapest first, with their last error.
-    // rename-later: routes
-    pub ways: Vec<(&'a Route, Option<String>)>,
+    pub routes: Vec<(&'a Route, Option<String>)>,
     /// Neighbours of this gateway.
     pub neighbours: Vec<&'a str>,
     /// Whether it advertises an address.
@@ -96,7 +95,7 @@ pub fn candidates(facts: &KnownPaths<'_>) -> Vec<Candidate> {
     let chosen = chosen(&facts.links);
     let mut out: Vec<Candidate> = Vec::new();
     for (link, (is_chosen, reason)) in facts.links.iter().zip(usage(&facts.links)) {
-        let hops = facts.ways.iter().find(|(r, _)| Some(&r.via) == link.via.as_ref()).map_or(2, |(r, _)| r.hops);
+        let hops = facts.routes.iter().find(|(r, _)| Some(&r.via) == link.via.as_ref()).map_or(2, |(r, _)| r.hops);
         out.push(Candidate {
             path: link.path.clone(),
             via: link.via.clone().unwrap_or_default(),
@@ -117,7 +116,7 @@ pub fn candidates(facts: &KnownPaths<'_>) -> Vec<Candidate> {
         out.push(Candidate { path: "direct".to_owned(), links: 1, reason, ..Candidate::default() });
     }
 
-    for (route, error) in &facts.ways {
+    for (route, error) in &facts.routes {
         if facts.links.iter().any(|l| l.via.as_ref() == Some(&route.via)) {
             continue;
         }
@@ -137,7 +136,7 @@ pub fn candidates(facts: &KnownPaths<'_>) -> Vec<Candidate> {
         });
     }
     for neighbour in &facts.neighbours {
-        let known = facts.ways.iter().any(|(r, _)| r.via == *neighbour)
+        let known = facts.routes.iter().any(|(r, _)| r.via == *neighbour)
             || facts.links.iter().any(|l| l.via.as_deref() == Some(*neighbour));
         if !known {
             out.push(Candidate {
@@ -173,7 +172,7 @@ mod tests {
         let c = Route { conn: 2, via: "c".into(), cost: ms(60), hops: 2 };
         let facts = KnownPaths {
             links: vec![seen(TransportKind::Relay, Some("b"), State::Up, 21)],
-            ways: vec![(&b, None), (&c, None)],
+            routes: vec![(&b, None), (&c, None)],
             neighbours: vec!["b", "c", "d"],
             dialable: false,
             refused: None,
@@ -206,7 +205,7 @@ mod tests {
         ];
         let routes = vec![(&b, None)];
         let neighbours = vec!["b"];
-        let facts = KnownPaths { links, ways: routes, neighbours, dialable: true, refused: None, direct_error: "x" };
+        let facts = KnownPaths { links, routes, neighbours, dialable: true, refused: None, direct_error: "x" };
         let listed = candidates(&facts);
         let lines: Vec<_> = listed.iter().map(|c| (c.path.as_str(), c.reason.as_str())).collect();
         assert_eq!(
@@ -223,7 +222,7 @@ mod tests {
     fn without_any_link_each_way_says_what_is_wrong() {
         let b = Route { conn: 1, via: "b".into(), cost: ms(20), hops: 2 };
         let facts = KnownPaths {
-            ways: vec![(&b, Some("b carries no links of other sites (gateway.relay)".to_owned()))],
+            routes: vec![(&b, Some("b carries no links of other sites (gateway.relay)".to_owned()))],
             neighbours: vec!["b"],
             dialable: true,
             direct_error: "quic: timed out",

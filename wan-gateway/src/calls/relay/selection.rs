@@ -192,7 +192,7 @@ impl RelayTarget {
         let routes: Vec<&Route> = routes.iter().filter(|r| !silent(&r.via)).copied().collect();
         let route = self.select_path(now, &routes).filter(|_| now >= since)?;
         let changes = count_change(now, since, changes);
-        self.bypass_hold_down = (now + backoff::doubled(MIN_HOLD_DOWN, MAX_HOLD_DOWN, changes), changes);
+        self.bypass_hold_down = (now + backoff::delay_without_jitter(MIN_HOLD_DOWN, MAX_HOLD_DOWN, changes), changes);
         Some(route)
     }
 
@@ -412,7 +412,7 @@ fn count_change(now: Instant, since: Instant, changes: u32) -> u32 {
 
 /// How long a path is avoided after so many failures.
 fn path_backoff(failures: u32) -> Duration {
-    backoff::doubled(MIN_PATH_BACKOFF, MAX_PATH_BACKOFF, failures)
+    backoff::delay_without_jitter(MIN_PATH_BACKOFF, MAX_PATH_BACKOFF, failures)
 }
 
 fn start_dial(now: Instant, entry: &mut RelayTarget, attempts: &mut u64, target: &str, route: &Route) -> RelayAction {
@@ -475,7 +475,7 @@ fn path_to_dial<'a>(
     }
 
     entry.changes = count_change(now, entry.hold_down_until, entry.changes);
-    entry.hold_down_until = now + backoff::doubled(MIN_HOLD_DOWN, MAX_HOLD_DOWN, entry.changes);
+    entry.hold_down_until = now + backoff::delay_without_jitter(MIN_HOLD_DOWN, MAX_HOLD_DOWN, entry.changes);
     Some(best)
 }
 

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use causeway_proto::channel::{Request, Response};
-use causeway_proto::meta::{CALL, IdempotencyKey, Meta};
+use causeway_proto::meta::{IDEMPOTENCY_KEY, IdempotencyKey, Meta};
 use causeway_proto::method::Kind;
 use causeway_proto::rejection::{Reason, UNREACHABLE};
 use http::request::Parts;
@@ -68,8 +68,8 @@ impl BufferedCall {
     /// A copy of the request, with the current age of its idempotency key.
     fn request(&self) -> Request {
         let mut request = Request::from_parts(self.head.clone(), Body::new(Full::new(self.body.clone())));
-        if let Some(key) = IdempotencyKey::of(request.headers()) {
-            request.headers_mut().insert(CALL, key.aged(self.began.elapsed()).value());
+        if let Some(key) = IdempotencyKey::from_headers(request.headers()) {
+            request.headers_mut().insert(IDEMPOTENCY_KEY, key.aged(self.began.elapsed()).header_value());
         }
         request
     }
@@ -92,7 +92,7 @@ async fn attempt(sibling: &Sibling, call: &BufferedCall, is_write: bool) -> Opti
     let broken = move |error: &str| {
         let text = format!("{UNREACHABLE}: the connection to the gateway {name} failed ({error})");
         if is_write {
-            Reason::Doubtful.status(format!("{text}; the write may or may not have happened"))
+            Reason::OutcomeUnknown.status(format!("{text}; the write may or may not have happened"))
         } else {
             Reason::Unreachable.status(text)
         }
@@ -107,7 +107,7 @@ async fn attempt(sibling: &Sibling, call: &BufferedCall, is_write: bool) -> Opti
         }
     };
 
-    let reason = Status::from_header_map(response.headers()).map(|status| Reason::of(&status));
+    let reason = Status::from_header_map(response.headers()).map(|status| Reason::from_status(&status));
     if matches!(reason, Some(Reason::NoPath | Reason::Unreachable | Reason::Draining)) {
         return None;
     }
@@ -140,7 +140,9 @@ mod tests {
         let siblings: Vec<_> =
             channels.iter().map(|channel| Sibling::new("other", "dc1", || channel.clone())).collect();
         match call(|_| siblings, "dc1", 1024, request).await {
-            Routed::Answered(response) => Some(Reason::of(&Status::from_header_map(response.headers()).unwrap())),
+            Routed::Answered(response) => {
+                Some(Reason::from_status(&Status::from_header_map(response.headers()).unwrap()))
+            }
             Routed::Unsent(request) => {
                 assert_eq!(request.into_body().collect().await.unwrap().to_bytes(), "body");
                 None
@@ -156,9 +158,9 @@ mod tests {
             (READ, answering(Reason::Denied), Reason::Denied),
             (READ, failing(TransportError::in_flight("reset")), Reason::NotFound),
             (WRITE, answering(Reason::NoPath), Reason::NotFound),
-            (WRITE, answering(Reason::Doubtful), Reason::Doubtful),
+            (WRITE, answering(Reason::OutcomeUnknown), Reason::OutcomeUnknown),
             (WRITE, failing(TransportError::unsent("refused")), Reason::NotFound),
-            (WRITE, failing(TransportError::in_flight("reset")), Reason::Doubtful),
+            (WRITE, failing(TransportError::in_flight("reset")), Reason::OutcomeUnknown),
         ] {
             let siblings = [first, answering(Reason::NotFound)];
             assert_eq!(outcome(&siblings, request(path)).await, Some(expected), "{path}");

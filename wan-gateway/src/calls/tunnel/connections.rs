@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use causeway_certs::signed_statement::still_gateway;
+use causeway_certs::signed_statement::verify_gateway;
 use causeway_proto::channel::{Channel, Request, Response, TransportError};
 use causeway_proto::meta::Meta;
 use causeway_proto::rejection::{NO_PATH, Reason, limit_reached};
@@ -200,11 +200,11 @@ struct Inner {
 
 /// The gateway's part of the tunnel; cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Flows(Arc<Inner>);
+pub(crate) struct Tunnel(Arc<Inner>);
 
-impl std::fmt::Debug for Flows {
+impl std::fmt::Debug for Tunnel {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Flows")
+        f.write_str("Tunnel")
     }
 }
 
@@ -276,7 +276,7 @@ impl Drop for ActiveFlow {
     }
 }
 
-impl Flows {
+impl Tunnel {
     pub(crate) fn new(parts: Parts) -> Self {
         Self(Arc::new(Inner { parts, peers: Mutex::default(), requested_dials: Arc::default() }))
     }
@@ -316,7 +316,8 @@ impl Flows {
 
     /// Dials a connection for flows beside a link that we dialled, at the peer's request.
     pub(crate) fn dial_for(&self, link: Arc<Link>) {
-        let Some(quota) = self.0.requested_dials.take(link.datacenter.clone(), 1, MAX_REQUESTED_DIALS, usize::MAX)
+        let Some(quota) =
+            self.0.requested_dials.try_reserve(link.datacenter.clone(), 1, MAX_REQUESTED_DIALS, usize::MAX)
         else {
             return peer_limits::count(&link.datacenter, Bound::Dials);
         };
@@ -631,7 +632,7 @@ impl Inner {
             let code = tokio::select! {
                 () = inner.accept(&served) => CloseCode::Silent,
                 code = inner.watch(&served) => code,
-                () = inner.parts.tls.material().revoked(&served.transport.chain()) => CloseCode::Distrusted,
+                () = inner.parts.tls.material().wait_until_revoked(&served.transport.chain()) => CloseCode::Distrusted,
                 () = inner.parts.stop.cancelled() => CloseCode::Stopping,
             };
             served.transport.close(code);
@@ -740,7 +741,7 @@ impl Inner {
                 review_at = now + CERTIFICATE_CHECK_INTERVAL;
                 let material = self.parts.tls.material();
                 let chain = connection.transport.chain();
-                if still_gateway(material, &chain, &connection.datacenter, UnixTime::now()).is_err() {
+                if verify_gateway(material, &chain, &connection.datacenter, UnixTime::now()).is_err() {
                     return CloseCode::Distrusted;
                 }
             }

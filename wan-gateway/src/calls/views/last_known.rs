@@ -30,7 +30,7 @@ impl<T: Clone> LastKnown<T> {
     }
 
     /// Stores the last content of a view. An empty one only removes the previous content; names that do not exist are not kept.
-    pub(super) fn learn(&mut self, key: ViewKey, content: T, bytes: usize, confirmed_at: Instant) {
+    pub(super) fn insert(&mut self, key: ViewKey, content: T, bytes: usize, confirmed_at: Instant) {
         self.forget(&key);
         if bytes <= MAX_EMPTY_SNAPSHOT_BYTES {
             return;
@@ -85,10 +85,10 @@ mod tests {
         let mut last = LastKnown::new(3, 1000);
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
-        last.learn(key("dc2", "web"), 1, 100, at(0));
-        last.learn(key("dc3", "a"), 2, 400, at(1));
-        last.learn(key("dc3", "b"), 3, 400, at(2));
-        last.learn(key("dc3", "c"), 4, 400, at(3));
+        last.insert(key("dc2", "web"), 1, 100, at(0));
+        last.insert(key("dc3", "a"), 2, 400, at(1));
+        last.insert(key("dc3", "b"), 3, 400, at(2));
+        last.insert(key("dc3", "c"), 4, 400, at(3));
 
         let recall = |last: &LastKnown<i32>, datacenter: &str, topic: &str, max_age| {
             let found = last.recall(&key(datacenter, topic), at(10), Duration::from_secs(max_age));
@@ -98,14 +98,14 @@ mod tests {
         assert_eq!(recall(&last, "dc3", "b", 60), Some((3, 8)));
         assert_eq!((recall(&last, "dc2", "web", 10), recall(&last, "dc2", "web", 9)), (Some((1, 10)), None));
 
-        last.learn(key("dc2", "web"), 5, 100, at(9));
+        last.insert(key("dc2", "web"), 5, 100, at(9));
         assert_eq!((recall(&last, "dc2", "web", 60), last.bytes), (Some((5, 1)), 900));
         last.forget(&key("dc2", "web"));
         assert_eq!((recall(&last, "dc2", "web", 60), last.bytes), (None, 800));
 
-        last.learn(key("dc4", "all"), 6, 1001, at(9));
+        last.insert(key("dc4", "all"), 6, 1001, at(9));
         assert_eq!((recall(&last, "dc4", "all", 60), last.bytes), (None, 800), "more than all may have");
-        last.learn(key("dc3", "b"), 7, MAX_EMPTY_SNAPSHOT_BYTES, at(9));
+        last.insert(key("dc3", "b"), 7, MAX_EMPTY_SNAPSHOT_BYTES, at(9));
         assert_eq!((recall(&last, "dc3", "b", 60), last.bytes), (None, 400), "all instances went since");
     }
 }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use causeway_proto::channel::{Channel, Request, Response};
-use causeway_proto::meta::{ResponseMeta, GRPC_TIMEOUT, LAST_CONTACT, LAST_KNOWN, Meta};
+use causeway_proto::meta::{GRPC_TIMEOUT, LAST_CONTACT, LAST_KNOWN, Meta, ResponseMeta};
 use causeway_proto::rejection::{Reason, UNREACHABLE};
 use causeway_proto::trace::TRACEPARENT;
 use causeway_util::tasks::Tasks;
@@ -334,7 +334,7 @@ impl Inner {
         content_with: Option<(ViewKey, Duration)>,
         reason: &Status,
     ) -> Option<(Subscription, HeaderMap)> {
-        let (key, max) = content_with.filter(|_| Reason::of(reason) == Reason::Unreachable)?;
+        let (key, max) = content_with.filter(|_| Reason::from_status(reason) == Reason::Unreachable)?;
         let (shared, age) = self.last_known.lock().recall(&key, self.now(), max)?;
         let mut headers = shared.head.borrow().clone()?.ok()?;
         // At least a millisecond, since 0 would mean current.
@@ -428,12 +428,12 @@ async fn follow(inner: Arc<Inner>, key: ViewKey, shared: Arc<Shared>, head: http
     };
     tracing::debug!(datacenter = key.datacenter, why = status.message(), "view of another datacenter ended");
 
-    match Reason::of(&status) {
+    match Reason::from_status(&status) {
         // It could not be told later whether such a token was deleted or changed.
         _ if key.version == TokenVersion::Unknown => {}
-        Reason::Unreachable | Reason::Draining | Reason::Deadline if shared.topic().is_whole() => {
+        Reason::Unreachable | Reason::Draining | Reason::Deadline if shared.topic().has_content() => {
             let confirmed_at = shared.freshness.lock().confirmed;
-            inner.last_known.lock().learn(key.clone(), Arc::clone(&shared), memory.bytes, confirmed_at);
+            inner.last_known.lock().insert(key.clone(), Arc::clone(&shared), memory.bytes, confirmed_at);
         }
         Reason::Denied | Reason::NoPath => inner.last_known.lock().forget(&key),
         _ => {}

@@ -32,7 +32,7 @@ pub(super) async fn resolve(servers: &Channel, token: Option<&str>) -> TokenVers
         match tokio::time::timeout(RESOLVE_TIMEOUT, client.resolve(meta.request(ResolveRequest::default()))).await {
             Ok(Ok(reply)) if !reply.get_ref().enabled => return TokenVersion::Unchecked,
             Ok(Ok(reply)) => return TokenVersion::Known(ResolvedToken::new(reply.into_inner()).version()),
-            Ok(Err(status)) if Reason::of(&status) == Reason::Denied => break,
+            Ok(Err(status)) if Reason::from_status(&status) == Reason::Denied => break,
             Ok(Err(_)) | Err(_) => {}
         }
     }

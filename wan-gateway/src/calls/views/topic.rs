@@ -120,7 +120,7 @@ impl Topic {
     }
 
     /// Whether there is a complete snapshot.
-    pub fn is_whole(&self) -> bool {
+    pub fn has_content(&self) -> bool {
         self.snapshot.is_some()
     }
 
@@ -163,7 +163,7 @@ impl Topic {
             if position.caught_up {
                 return Next::Event { bytes, complete: None };
             }
-            let complete = self.is_whole() && position.delivered == self.log.len();
+            let complete = self.has_content() && position.delivered == self.log.len();
             position.caught_up = complete;
             return Next::Event { bytes, complete: (complete != *says).then_some(complete) };
         }
@@ -223,7 +223,7 @@ mod tests {
         assert!(all(&t, &mut early).is_empty());
         t.take(event(true, false, "a")).unwrap();
         assert_eq!(all(&t, &mut early), ["a"]);
-        assert!(!t.is_whole());
+        assert!(!t.has_content());
         t.take(event(false, true, "b")).unwrap();
         t.take(event(false, true, "+c")).unwrap();
         t.take(beat()).unwrap();

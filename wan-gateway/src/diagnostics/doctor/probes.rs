@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use causeway_certs::material::Material;
-use causeway_proto::federation::v1::{SiteState, SiteStatus};
+use causeway_proto::federation::v1::{GatewayState, GatewayStatus};
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use tokio::sync::watch;
@@ -42,7 +42,7 @@ pub(crate) struct Doctor {
     pub(crate) config: Arc<Config>,
     pub(crate) dialler: Dialler,
     pub(crate) material: Arc<Material>,
-    pub(crate) statuses: watch::Receiver<Arc<Vec<SiteStatus>>>,
+    pub(crate) statuses: watch::Receiver<Arc<Vec<GatewayStatus>>>,
     pub(crate) anomalies: Arc<Anomalies>,
     pub(crate) removed: Arc<BTreeSet<String>>,
     /// Addresses with which links were established, by datacenter.
@@ -62,20 +62,22 @@ impl Doctor {
 
         let mut addresses: Vec<Address> = Vec::new();
         for status in statuses.iter().filter(|s| !s.name_taken.is_empty()) {
-            let name = status.site.as_ref().map_or("", |record| record.datacenter.as_str());
+            let name = status.record.as_ref().map_or("", |record| record.datacenter.as_str());
             if status.local || requested.as_ref().is_none_or(|w| w == name) {
                 found.push(super::name_taken(name, &status.name_taken));
             }
         }
 
         for status in statuses.iter().filter(|s| !s.local) {
-            let Some(record) = status.site.as_ref().filter(|record| is_selected(&record.datacenter)) else { continue };
+            let Some(record) = status.record.as_ref().filter(|record| is_selected(&record.datacenter)) else {
+                continue;
+            };
             let dc = &record.datacenter;
             known = true;
-            if status.state() == SiteState::Left {
+            if status.state() == GatewayState::Left {
                 continue;
             }
-            let linked = status.state() == SiteState::Linked;
+            let linked = status.state() == GatewayState::Linked;
             found.push(super::clock(dc, (linked && status.rtt_us > 0).then_some(status.clock_skew_ms)));
             found.extend(self.anomalies.split.get(dc).map(|clusters| super::split(dc, clusters)));
 
@@ -132,9 +134,10 @@ impl Doctor {
         // Read the state again: links that had just failed at the start are reported as down by now.
         let statuses = self.statuses.borrow().clone();
         let linked = self.linked();
-        let named = |status: &&SiteStatus| status.site.as_ref().is_some_and(|record| is_selected(&record.datacenter));
-        let others: Vec<&SiteStatus> = statuses.iter().filter(|status| !status.local).filter(named).collect();
-        for record in others.iter().filter_map(|status| status.site.as_ref()) {
+        let named =
+            |status: &&GatewayStatus| status.record.as_ref().is_some_and(|record| is_selected(&record.datacenter));
+        let others: Vec<&GatewayStatus> = statuses.iter().filter(|status| !status.local).filter(named).collect();
+        for record in others.iter().filter_map(|status| status.record.as_ref()) {
             let dc = &record.datacenter;
             let is_reported = results
                 .iter()
@@ -161,22 +164,22 @@ impl Doctor {
     /// Other datacenters that are linked now.
     fn linked(&self) -> BTreeSet<String> {
         let statuses = self.statuses.borrow();
-        let linked = statuses.iter().filter(|status| !status.local && status.state() == SiteState::Linked);
-        linked.filter_map(|status| Some(status.site.as_ref()?.datacenter.clone())).collect()
+        let linked = statuses.iter().filter(|status| !status.local && status.state() == GatewayState::Linked);
+        linked.filter_map(|status| Some(status.record.as_ref()?.datacenter.clone())).collect()
     }
 
     /// Checks the path to a datacenter at the request of its gateway. The requester advertises the addresses, and could use this to scan our
     /// network (SSRF), so only addresses with which links were established are checked.
     pub(crate) async fn examine_for(self, datacenter: &str) -> Vec<Finding> {
         let mut found = vec![self.own_certificate()];
-        let of = |s: &&SiteStatus| s.site.as_ref().is_some_and(|record| record.datacenter == datacenter);
+        let of = |s: &&GatewayStatus| s.record.as_ref().is_some_and(|record| record.datacenter == datacenter);
         let statuses = self.statuses.borrow().clone();
         let Some(status) = statuses.iter().find(of) else { return found };
-        let linked = status.state() == SiteState::Linked;
+        let linked = status.state() == GatewayState::Linked;
         found.push(super::clock(datacenter, (linked && status.rtt_us > 0).then_some(status.clock_skew_ms)));
 
         let mut advertised: Vec<(&String, bool)> = Vec::new();
-        for gateway in status.site.iter().flat_map(|record| &record.gateways) {
+        for gateway in status.record.iter().flat_map(|record| &record.gateways) {
             let dials_us = super::dials_us(status, &gateway.name);
             advertised.extend(gateway.addresses.iter().map(|address| (address, dials_us)));
         }
@@ -324,7 +327,7 @@ impl Doctor {
             addresses: vec![address.text.clone()],
             expect: address.datacenter.clone(),
             gateway: address.gateway.clone(),
-            ways: vec![DelayedTransport { kind, after: Duration::ZERO }],
+            transports: vec![DelayedTransport { kind, after: Duration::ZERO }],
             deadline: CHECK_TIMEOUT,
         };
 

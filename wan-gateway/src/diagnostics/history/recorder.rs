@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use causeway_proto::federation::v1::{SiteStatus, SitesReply};
+use causeway_proto::federation::v1::{DirectoryReply, GatewayStatus};
 use causeway_util::clock::unix_ms;
 use causeway_util::files;
 use causeway_util::files::SaveRetries;
@@ -16,14 +16,14 @@ use tokio_util::sync::CancellationToken;
 
 use super::History;
 
-/// File in the data directory: an encoded `SitesReply` that contains changes only.
+/// File in the data directory: an encoded `DirectoryReply` that contains changes only.
 const FILE_NAME: &str = "wan-history.pb";
 /// Shortest interval between saves.
 const MIN_SAVE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Records changes until `stop`.
 pub(crate) async fn follow(
-    mut statuses: watch::Receiver<Arc<Vec<SiteStatus>>>,
+    mut statuses: watch::Receiver<Arc<Vec<GatewayStatus>>>,
     history: watch::Sender<History>,
     stop: CancellationToken,
 ) {
@@ -48,7 +48,7 @@ pub(crate) async fn follow(
 pub(crate) fn load(dir: &Path) -> History {
     let path = dir.join(FILE_NAME);
     let read = match std::fs::read(&path) {
-        Ok(bytes) => SitesReply::decode(bytes.as_slice()).map_err(io::Error::other),
+        Ok(bytes) => DirectoryReply::decode(bytes.as_slice()).map_err(io::Error::other),
         Err(error) if error.kind() == io::ErrorKind::NotFound => return History::default(),
         Err(error) => Err(error),
     };
@@ -83,7 +83,7 @@ pub(crate) async fn save(mut history: watch::Receiver<History>, dir: PathBuf, st
         let path = dir.join(FILE_NAME);
 
         let write = move || {
-            let stored = SitesReply { changes, changes_since_ms, ..SitesReply::default() };
+            let stored = DirectoryReply { changes, changes_since_ms, ..DirectoryReply::default() };
             files::replace(&path, stored.encode_to_vec(), files::PRIVATE)
         };
         let written = tokio::task::spawn_blocking(write).await.unwrap_or_else(|error| Err(io::Error::other(error)));
@@ -107,7 +107,7 @@ pub(crate) async fn save(mut history: watch::Receiver<History>, dir: PathBuf, st
 
 #[cfg(test)]
 mod tests {
-    use causeway_proto::federation::v1::{GatewayRecord, SiteState};
+    use causeway_proto::federation::v1::{GatewayRecord, GatewayState};
 
     use super::*;
 
@@ -119,11 +119,11 @@ mod tests {
         let (history, seen) = watch::channel(History::default());
         let stop = CancellationToken::new();
         let saving = tokio::spawn(save(seen, dir.clone(), stop.clone()));
-        let status = SiteStatus {
-            site: Some(GatewayRecord { datacenter: "dc2".into(), ..GatewayRecord::default() }),
-            state: SiteState::Linked.into(),
+        let status = GatewayStatus {
+            record: Some(GatewayRecord { datacenter: "dc2".into(), ..GatewayRecord::default() }),
+            state: GatewayState::Linked.into(),
             path: "quic".into(),
-            ..SiteStatus::default()
+            ..GatewayStatus::default()
         };
         history.send_modify(|history| {
             history.record(1000, &[status]);

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use causeway_proto::catalog::SummaryRequest;
 use causeway_proto::catalog::catalog_client::CatalogClient;
 use causeway_proto::channel::Channel;
-use causeway_proto::federation::v1::{CatalogSummary, SiteStatus};
-use causeway_proto::meta::{ResponseMeta, Consistency, Meta};
+use causeway_proto::federation::v1::{CatalogSummary, GatewayStatus};
+use causeway_proto::meta::{Consistency, Meta, ResponseMeta};
 use causeway_proto::rejection::Reason;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
@@ -27,7 +27,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(3);
 /// Follows the summary until `stop`. Passes announcements to `report`, and ends when that returns `false`.
 pub(crate) async fn follow<F: Future<Output = bool>>(
     servers: Channel,
-    datacenters: watch::Receiver<Arc<Vec<SiteStatus>>>,
+    datacenters: watch::Receiver<Arc<Vec<GatewayStatus>>>,
     report: impl Fn(ExportedSummary) -> F,
     stop: CancellationToken,
 ) {
@@ -82,7 +82,7 @@ async fn query_servers(servers: Channel, answers: mpsc::Sender<ExportedSummary>)
         let request = client.summary(meta.request(SummaryRequest {}));
         let delay = match tokio::time::timeout(MAX_QUERY_WAIT + MAX_QUERY_WAIT / 16 + RESPONSE_GRACE, request).await {
             Ok(Ok(reply)) => {
-                let answer = ResponseMeta::of(&reply).index;
+                let answer = ResponseMeta::from_response(&reply).index;
                 let summary = reply.into_inner();
                 // A lower index comes from another server.
                 index = if answer < index { 0 } else { answer };
@@ -104,7 +104,7 @@ async fn query_servers(servers: Channel, answers: mpsc::Sender<ExportedSummary>)
             Ok(Err(status)) => {
                 tracing::debug!(error = status.message(), "cannot get the catalog summary from the servers");
                 index = 0;
-                let outcome = match Reason::of(&status) {
+                let outcome = match Reason::from_status(&status) {
                     Reason::Denied => Some(ExportedSummary::Nothing),
                     // Servers that run Consul have no summary.
                     Reason::Refused => Some(ExportedSummary::Servers),

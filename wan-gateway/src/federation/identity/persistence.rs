@@ -81,7 +81,7 @@ pub(crate) async fn follow<F: Future<Output = bool>>(
             }
         }
 
-        let delay = backoff::doubled(QUERY_DELAY, MAX_QUERY_DELAY, failures + 1);
+        let delay = backoff::delay_without_jitter(QUERY_DELAY, MAX_QUERY_DELAY, failures + 1);
         if stop.run_until_cancelled(tokio::time::sleep(delay)).await.is_none() {
             return;
         }
@@ -163,7 +163,7 @@ pub(crate) async fn share<F: Future<Output = bool>>(
             }
         }
 
-        let delay = backoff::doubled(CLAIMS_QUERY_DELAY, MAX_QUERY_DELAY, failures + 1);
+        let delay = backoff::delay_without_jitter(CLAIMS_QUERY_DELAY, MAX_QUERY_DELAY, failures + 1);
         if stop.run_until_cancelled(tokio::time::sleep(delay)).await.is_none() {
             return;
         }

@@ -14,13 +14,13 @@ use std::time::{Duration, Instant, SystemTime};
 use arc_swap::ArcSwap;
 use causeway_certs::authority::{CurrentAuthority, IssueError};
 use causeway_certs::certificates::{Kind as CertKind, Subject};
-use causeway_certs::issue_time::not_earlier;
+use causeway_certs::issue_time::after_readmission;
 use causeway_certs::material::Material;
 use causeway_certs::{requests, signed_statement};
 use causeway_proto::acl::acl_client::AclClient;
 use causeway_proto::acl::{LogoutRequest, OwnRequest, ReplicationRequest};
 use causeway_proto::channel::Channel;
-use causeway_proto::federation::v1::SiteStatus;
+use causeway_proto::federation::v1::GatewayStatus;
 use causeway_proto::member::{Members, tag};
 use causeway_proto::meta::Meta;
 use causeway_proto::rejection::{Reason, is_acl_disabled};
@@ -69,7 +69,7 @@ pub(crate) struct JoinService {
     material: Arc<Material>,
     config: Arc<Config>,
     advertised: Arc<ArcSwap<Vec<String>>>,
-    statuses: watch::Receiver<Arc<Vec<SiteStatus>>>,
+    statuses: watch::Receiver<Arc<Vec<GatewayStatus>>>,
     members: watch::Receiver<Members>,
     removed: Arc<ArcSwap<BTreeSet<String>>>,
     servers: Channel,
@@ -91,7 +91,7 @@ pub(crate) struct JoinServiceParts {
     pub(crate) material: Arc<Material>,
     pub(crate) config: Arc<Config>,
     pub(crate) advertised: Arc<ArcSwap<Vec<String>>>,
-    pub(crate) statuses: watch::Receiver<Arc<Vec<SiteStatus>>>,
+    pub(crate) statuses: watch::Receiver<Arc<Vec<GatewayStatus>>>,
     pub(crate) members: watch::Receiver<Members>,
     pub(crate) removed: Arc<ArcSwap<BTreeSet<String>>>,
     pub(crate) servers: Channel,
@@ -151,7 +151,7 @@ impl JoinService {
 
     /// Key that authenticates token records. It depends on the authority, as tokens do.
     fn seal(&self) -> ring::hmac::Key {
-        signed_statement::derived(&self.authority.load(), token_record::PURPOSE)
+        signed_statement::derive_key(&self.authority.load(), token_record::PURPOSE)
     }
 
     /// Creates a token, and stores its record with the servers.
@@ -200,12 +200,16 @@ impl JoinService {
             domain: self.config.domain.clone(),
             expires,
             purpose: purpose.into(),
-            ..Token::new(secret, causeway_certs::tls_config::join::pin(self.authority.load().der()), addresses.clone())
+            ..Token::new(
+                secret,
+                causeway_certs::tls_config::join::fingerprint(self.authority.load().der()),
+                addresses.clone(),
+            )
         };
 
         self.make_room(now).await?;
         let seal = self.seal();
-        let entry = TokenRecord::new(&secret, &datacenter, expires).with_tokens(&secret, &seal, tokens).sealed(&seal);
+        let entry = TokenRecord::new(&secret, &datacenter, expires).with_tokens(&secret, &seal, tokens).seal(&seal);
         let is_stored = self.shared_state.put(&token_record::key_of(&secret), entry, 0).await.map_err(not_stored)?;
         if !is_stored {
             return Err(CreateError::Servers("its place is taken".to_owned()));
@@ -245,7 +249,7 @@ impl JoinService {
         let seal = self.seal();
         let mut wait = CLEANUP_INTERVAL;
         for stored in entries {
-            let Some(entry) = TokenRecord::opened(&stored.value, &seal) else { continue };
+            let Some(entry) = TokenRecord::open(&stored.value, &seal) else { continue };
             let next = match entry.acl_token_cleanup(now, &seal) {
                 AclTokenCleanup::None => continue,
                 AclTokenCleanup::Later(at) => {
@@ -263,7 +267,7 @@ impl JoinService {
             };
 
             // If it was changed meanwhile, the next call sees that.
-            self.shared_state.put(&stored.key, next.sealed(&seal), stored.index).await?;
+            self.shared_state.put(&stored.key, next.seal(&seal), stored.index).await?;
         }
 
         // With an index or wait of zero the next call would not block.
@@ -274,7 +278,7 @@ impl JoinService {
     async fn delete_acl_token(&self, token: Secret) -> Result<(), CleanupError> {
         let mut client = AclClient::new(self.servers.clone());
         let meta = Meta { token: Some(token.0), ..Meta::default() };
-        let is_denied = |status: &Status| Reason::of(status) == Reason::Denied;
+        let is_denied = |status: &Status| Reason::from_status(status) == Reason::Denied;
 
         let work = async {
             match client.logout(meta.request(LogoutRequest { any: true })).await {
@@ -302,7 +306,7 @@ impl JoinService {
             .unwrap_or_default();
         entries
             .iter()
-            .filter_map(|stored| TokenRecord::opened(&stored.value, &self.seal()))
+            .filter_map(|stored| TokenRecord::open(&stored.value, &self.seal()))
             .any(|entry| entry.was_used_by(datacenter))
     }
 
@@ -313,7 +317,7 @@ impl JoinService {
         let mut open = 0;
         let mut finished = Vec::new();
         for stored in entries {
-            match TokenRecord::opened(&stored.value, &self.seal()) {
+            match TokenRecord::open(&stored.value, &self.seal()) {
                 Some(entry) if entry.is_open(now) => open += 1,
                 Some(entry) => finished.push((entry.is_old(now), entry.end(), stored)),
                 None => finished.push((true, 0, stored)),
@@ -338,7 +342,7 @@ impl JoinService {
     fn peers(&self) -> Vec<String> {
         let mut peers = self.advertised.load().to_vec();
         let statuses = self.statuses.borrow();
-        let own = statuses.iter().filter(|s| s.local).filter_map(|s| s.site.as_ref());
+        let own = statuses.iter().filter(|s| s.local).filter_map(|s| s.record.as_ref());
         let announced = own.flat_map(|s| &s.gateways).flat_map(|g| &g.addresses).cloned();
         let members = self.members.borrow();
         let lan = members.iter().filter(|m| m.is_alive()).flat_map(|m| m.tag(tag::GATEWAY_WAN).split(','));
@@ -364,7 +368,7 @@ impl JoinService {
 
     /// Issues the certificates that the request's token grants: those of [`Kind::ALL`], and that of the command line. Others are empty.
     fn certify(&self, request: &JoinRequest) -> Result<(Vec<String>, String), IssueError> {
-        let now = not_earlier(SystemTime::now(), self.material.readmitted(&request.datacenter));
+        let now = after_readmission(SystemTime::now(), self.material.readmitted(&request.datacenter));
         let is_for_gateway = token_record::is_for_gateway(&request.secret);
         let sign = |kind: CertKind, csr: &[u8]| {
             if csr.is_empty() || is_for_gateway && matches!(kind, CertKind::Server | CertKind::Cli) {
@@ -458,7 +462,7 @@ impl JoinService {
     ) -> Result<Option<JoinReply>, StoreError> {
         let now = unix_now();
         let stored = self.shared_state.get(entry_key).await?;
-        let found = stored.and_then(|stored| Some((TokenRecord::opened(&stored.value, &self.seal())?, stored.index)));
+        let found = stored.and_then(|stored| Some((TokenRecord::open(&stored.value, &self.seal())?, stored.index)));
         let verdict = match &found {
             Some((entry, _)) => entry.decide(now, &request.secret, &request.datacenter, keys),
             None => token_record::unknown(),
@@ -494,7 +498,7 @@ impl JoinService {
                     ..JoinReply::default()
                 };
 
-                let spent = entry.used(now, keys, reply.encode_to_vec()).sealed(&self.seal());
+                let spent = entry.used(now, keys, reply.encode_to_vec()).seal(&self.seal());
                 if !self.shared_state.put(entry_key, spent, index).await? {
                     return Ok(None);
                 }
@@ -530,10 +534,10 @@ fn permit(permits: &Semaphore, is_allowed: bool) -> Result<SemaphorePermit<'_>, 
 }
 
 /// Addresses for another gateway of our datacenter to dial: one of each other datacenter in turn, linked ones first.
-fn addresses_of_others(statuses: &[SiteStatus]) -> Vec<String> {
+fn addresses_of_others(statuses: &[GatewayStatus]) -> Vec<String> {
     let mut found: Vec<((i32, usize), &String)> = Vec::new();
     for status in statuses.iter().filter(|status| !status.local) {
-        let gateways = status.site.iter().flat_map(|site| &site.gateways);
+        let gateways = status.record.iter().flat_map(|site| &site.gateways);
         let addresses = gateways.flat_map(|gateway| &gateway.addresses).enumerate();
         found.extend(addresses.map(|(turn, address)| ((status.state, turn), address)));
     }
@@ -638,7 +642,7 @@ pub(super) async fn write_message<S: AsyncWrite + Unpin>(stream: &mut S, bytes: 
 
 #[cfg(test)]
 mod tests {
-    use causeway_proto::federation::v1::{Gateway, GatewayRecord, SiteState};
+    use causeway_proto::federation::v1::{Gateway, GatewayRecord, GatewayState};
 
     use super::*;
 
@@ -653,18 +657,18 @@ mod tests {
 
     #[test]
     fn a_new_gateway_learns_addresses_of_many_datacenters_linked_ones_first() {
-        let status = |datacenter: &str, state: SiteState, count: usize| {
+        let status = |datacenter: &str, state: GatewayState, count: usize| {
             let addresses = (1..=count).map(|n| format!("{datacenter}-{n}:443")).collect();
             let gateways = vec![Gateway { name: "g".into(), addresses }];
             let record = GatewayRecord { datacenter: datacenter.into(), gateways, ..GatewayRecord::default() };
-            SiteStatus { site: Some(record), state: state.into(), ..SiteStatus::default() }
+            GatewayStatus { record: Some(record), state: state.into(), ..GatewayStatus::default() }
         };
         let statuses = [
-            SiteStatus { local: true, ..status("own", SiteState::Linked, 3) },
-            status("z", SiteState::Linked, 2),
-            status("y", SiteState::Linked, 1),
-            status("a", SiteState::Unreachable, 20),
-            status("b", SiteState::Unreachable, 1),
+            GatewayStatus { local: true, ..status("own", GatewayState::Linked, 3) },
+            status("z", GatewayState::Linked, 2),
+            status("y", GatewayState::Linked, 1),
+            status("a", GatewayState::Unreachable, 20),
+            status("b", GatewayState::Unreachable, 1),
         ];
         let found = addresses_of_others(&statuses);
         assert_eq!(found.len(), token::MAX_ADDRESSES);

@@ -64,7 +64,7 @@ impl World {
             joiner(SECRET, "dc4", "four"),
         ];
         let gateways = (0..rng.random_range(1..4)).map(|_| (rng.random_range(-300..=300), Vec::new())).collect();
-        let stored = (TokenRecord::new(SECRET, "dc3", START_SECS + LIFETIME_SECS).sealed(&key), 1);
+        let stored = (TokenRecord::new(SECRET, "dc3", START_SECS + LIFETIME_SECS).seal(&key), 1);
         Self { seed, rng, now: START_SECS, key, stored, joiners, gateways, issued: 0 }
     }
 
@@ -76,13 +76,13 @@ impl World {
     fn receive_request(&mut self, joiner: usize, gateway: usize) {
         let now = self.clock(gateway);
         let requester = &self.joiners[joiner];
-        let entry = TokenRecord::opened(&self.stored.0, &self.key).expect("what gateways write is sealed");
+        let entry = TokenRecord::open(&self.stored.0, &self.key).expect("what gateways write is sealed");
         match entry.decide(now, requester.secret, requester.name, &requester.keys) {
             JoinDecision::Issue => {
                 assert!(now < START_SECS + LIFETIME_SECS, "seed {}: issued after its time", self.seed);
                 self.issued += 1;
                 let answer = format!("certificate {} for {:?}", self.issued, requester.keys).into_bytes();
-                let spent = entry.used(now, &requester.keys, answer.clone()).sealed(&self.key);
+                let spent = entry.used(now, &requester.keys, answer.clone()).seal(&self.key);
                 self.gateways[gateway].1.push(PendingRequest { joiner, index: self.stored.1, spent, answer });
             }
             JoinDecision::Again(answer) => self.answered(joiner, answer),
@@ -161,7 +161,7 @@ fn check(seed: u64) -> bool {
     let refusals_of = |joiner: usize| world.joiners[joiner].refusals.iter().map(String::as_str).collect::<Vec<_>>();
     assert_eq!(refusals_of(2), ["Unknown"], "seed {seed}");
     assert_eq!(refusals_of(3), ["OtherName"], "seed {seed}");
-    let entry = TokenRecord::opened(&world.stored.0, &world.key).expect("sealed");
+    let entry = TokenRecord::open(&world.stored.0, &world.key).expect("sealed");
     !entry.is_open(START_SECS)
 }
 

@@ -98,7 +98,7 @@ pub(crate) fn is_for_gateway(secret: &[u8]) -> bool {
 
 /// Hash by which a secret is stored.
 pub fn hash(secret: &[u8]) -> [u8; 32] {
-    causeway_certs::tls_config::join::pin(secret)
+    causeway_certs::tls_config::join::fingerprint(secret)
 }
 
 /// Prefix of all entries.
@@ -189,15 +189,13 @@ impl TokenRecord {
     }
 
     /// Encodes the record with its seal.
-    // rename-later: seal
-    pub fn sealed(&self, key: &hmac::Key) -> Vec<u8> {
+    pub fn seal(&self, key: &hmac::Key) -> Vec<u8> {
         let seal = hmac::sign(key, &self.unsealed()).as_ref().to_vec();
         Self { seal, ..self.clone() }.encode_to_vec()
     }
 
     /// Decodes a record; `None`: not sealed by a gateway with the authority's key. The seal is compared in constant time.
-    // rename-later: open
-    pub fn opened(bytes: &[u8], key: &hmac::Key) -> Option<Self> {
+    pub fn open(bytes: &[u8], key: &hmac::Key) -> Option<Self> {
         let entry = Self::decode(bytes).ok()?;
         hmac::verify(key, &entry.unsealed(), &entry.seal).ok()?;
         Some(entry)
@@ -297,8 +295,7 @@ mod tests {
         let entry = TokenRecord::new(b"secret", "dc3", NOW + 900);
         assert_eq!(entry.decide(NOW, b"secret", "dc3", b"k1"), JoinDecision::Issue);
         assert!(entry.is_open(NOW) && !entry.is_open(NOW + 900));
-        let used =
-            TokenRecord::opened(&entry.used(NOW, b"k1", b"answer".to_vec()).sealed(&key(b"k")), &key(b"k")).unwrap();
+        let used = TokenRecord::open(&entry.used(NOW, b"k1", b"answer".to_vec()).seal(&key(b"k")), &key(b"k")).unwrap();
         assert_eq!(used.decide(NOW + 1, b"secret", "dc3", b"k1"), JoinDecision::Again(b"answer".to_vec()));
         assert_eq!(refusal(&used.decide(NOW + 1, b"secret", "dc3", b"k2")), Some(Refusal::Used));
         assert_eq!(refusal(&used.decide(NOW + 900, b"secret", "dc3", b"k1")), Some(Refusal::Used));
@@ -309,7 +306,7 @@ mod tests {
     fn redeeming_a_token_yields_its_acl_tokens() {
         let tokens = ["9f2b7c1e-0000", "5e0b7a52-0001"].map(|text| Secret(text.to_owned()));
         let entry = TokenRecord::new(b"secret", "dc3", NOW + 900).with_tokens(b"secret", &key(b"k"), &tokens);
-        let stored = TokenRecord::opened(&entry.used(NOW, b"k1", Vec::new()).sealed(&key(b"k")), &key(b"k")).unwrap();
+        let stored = TokenRecord::open(&entry.used(NOW, b"k1", Vec::new()).seal(&key(b"k")), &key(b"k")).unwrap();
         assert_eq!(stored.tokens(b"secret"), tokens.map(|token| token.0));
         assert!(stored.tokens(b"other").is_empty());
         assert!(!stored.encode_to_vec().windows(8).any(|w| w == b"9f2b7c1e"));
@@ -351,12 +348,12 @@ mod tests {
     #[test]
     fn an_entry_that_was_touched_is_none_and_none_holds_a_secret() {
         let entry = TokenRecord::new(b"secret", "dc3", NOW + 900);
-        let bytes = entry.sealed(&key(b"k"));
-        assert_eq!(TokenRecord::opened(&bytes, &key(b"k")).map(|e| e.expires), Some(NOW + 900));
-        assert_eq!(TokenRecord::opened(&bytes, &key(b"other")), None);
+        let bytes = entry.seal(&key(b"k"));
+        assert_eq!(TokenRecord::open(&bytes, &key(b"k")).map(|e| e.expires), Some(NOW + 900));
+        assert_eq!(TokenRecord::open(&bytes, &key(b"other")), None);
         let later = TokenRecord { expires: NOW + 9000, ..TokenRecord::decode(bytes.as_slice()).unwrap() };
-        assert_eq!(TokenRecord::opened(&later.encode_to_vec(), &key(b"k")), None);
-        assert_eq!(TokenRecord::opened(&entry.encode_to_vec(), &key(b"k")), None);
+        assert_eq!(TokenRecord::open(&later.encode_to_vec(), &key(b"k")), None);
+        assert_eq!(TokenRecord::open(&entry.encode_to_vec(), &key(b"k")), None);
         assert!(!bytes.windows(6).any(|w| w == b"secret") && !key_of(b"secret").contains("secret"));
         assert_ne!(key_of(b"secret"), key_of(b"other"));
     }

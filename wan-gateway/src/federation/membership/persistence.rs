@@ -141,7 +141,7 @@ impl RemovedDatacenters {
             };
             let content = |n: &Notice| (n.removed, n.issued_after, n.issued_after_before);
             let known = all.notice(&notice.datacenter).map(content);
-            if all.take(notice, is_verified) {
+            if all.apply_notice(notice, is_verified) {
                 changed = true;
                 if known == Some(content(notice)) {
                     // Only the signature is new.
@@ -194,7 +194,7 @@ impl RemovedDatacenters {
         }
 
         let mut all = self.all.lock();
-        let renewed = signed.iter().filter(|notice| all.take(notice, |_| true)).count();
+        let renewed = signed.iter().filter(|notice| all.apply_notice(notice, |_| true)).count();
         if renewed == 0 {
             return;
         }
@@ -268,7 +268,7 @@ impl RemovedDatacenters {
                     ..Notice::default()
                 };
                 let notice = sign(&authority.load(), notice).map_err(|e| RemoveError::Disk(e.to_string()))?;
-                signed = next.take(&notice, |_| true);
+                signed = next.apply_notice(&notice, |_| true);
             }
             Some(_) => signed = true,
             None => {}

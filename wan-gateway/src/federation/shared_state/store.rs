@@ -8,7 +8,7 @@ use std::time::Duration;
 use causeway_proto::channel::Channel;
 use causeway_proto::kv::kv_client::KvClient;
 use causeway_proto::kv::{ApplyRequest, Entry, GetRequest, ListRequest, Verb};
-use causeway_proto::meta::{ResponseMeta, Meta};
+use causeway_proto::meta::{Meta, ResponseMeta};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -140,7 +140,7 @@ impl SharedState {
                 let call = client.list(meta.request(ListRequest { prefix: prefix.to_owned() }));
                 let limit = if after > 0 { wait + wait / 8 + REQUEST_TIMEOUT } else { REQUEST_TIMEOUT };
                 let reply = tokio::time::timeout(limit, call).await.map_err(|_| StoreError::Timeout)??;
-                let index = ResponseMeta::of(&reply).index;
+                let index = ResponseMeta::from_response(&reply).index;
                 Ok((reply.into_inner().entries.into_iter().map(stored_entry).collect(), index))
             }
             Backend::Memory(memory, changes) => {

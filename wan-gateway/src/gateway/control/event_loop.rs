@@ -390,7 +390,7 @@ impl ControlLoop {
                 // New routes release the calls that wait for this link.
                 self.routes.invalidate();
             }
-            LinkEvent::Wanted(target) => self.relays.selection.request(now, &target),
+            LinkEvent::LinkRequested(target) => self.relays.selection.request(now, &target),
             LinkEvent::Frame(id, frame) => {
                 self.gossip.receive_frame(now, id, frame, &mut self.connections, &mut self.records, &mut self.names);
             }
@@ -403,7 +403,7 @@ impl ControlLoop {
             LinkEvent::Renew(id) => self.connections.renew_on_request(now, id),
             LinkEvent::Examine(id, question) => self.examinations.answer(now, id, question, &self.connections),
             LinkEvent::Report(id, report) => self.examinations.receive_report(id, report),
-            LinkEvent::Flows(id) => {
+            LinkEvent::TunnelRequested(id) => {
                 if let Some(active) = self.connections.active.get(&id) {
                     self.context.tunnel.dial_for(Arc::clone(&active.link));
                 }

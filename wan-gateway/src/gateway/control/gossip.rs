@@ -6,7 +6,7 @@ use causeway_proto::federation::v1::{GatewayRecord, GossipFrame};
 use prost::Message;
 
 use crate::directory::Directory;
-use crate::link::{Target, learnt_key};
+use crate::link::{Target, discovered_key};
 
 /// Approximate bytes of records in one frame; far below the limit of gateways of any release.
 const MAX_CHUNK_BYTES: usize = 256 << 10;
@@ -30,19 +30,17 @@ pub(crate) fn chunks(records: Vec<GatewayRecord>) -> Vec<Vec<GatewayRecord>> {
 }
 
 /// Incarnation of the peer, if the frame holds its own record.
-// rename-later: sender_incarnation
-pub fn life(frame: &GossipFrame) -> Option<u64> {
+pub fn sender_incarnation(frame: &GossipFrame) -> Option<u64> {
     own(frame).map(|s| s.incarnation)
 }
 
 /// The peer's own record, if the frame holds it.
 pub(crate) fn own(frame: &GossipFrame) -> Option<&GatewayRecord> {
-    frame.sites.iter().find(|s| s.datacenter == frame.from_datacenter && s.gateway == frame.from_gateway)
+    frame.records.iter().find(|s| s.datacenter == frame.from_datacenter && s.gateway == frame.from_gateway)
 }
 
 /// Records to forward to this datacenter: those that it does not receive from their author.
-// rename-later: records_to_forward
-pub fn passed_on(updates: &[GatewayRecord], datacenter: &str) -> Vec<GatewayRecord> {
+pub fn records_to_forward(updates: &[GatewayRecord], datacenter: &str) -> Vec<GatewayRecord> {
     let needs_forwarding =
         |s: &&GatewayRecord| s.datacenter != datacenter && !s.neighbours.iter().any(|n| n == datacenter);
     updates.iter().filter(needs_forwarding).cloned().collect()
@@ -64,10 +62,10 @@ pub fn targets(
     });
 
     let discovered = directory.dialable().filter(|found| !removed.contains(found.datacenter)).map(|found| Target {
-        key: learnt_key(found.datacenter, found.gateway),
-        learnt: Some((found.datacenter.to_owned(), found.gateway.to_owned())),
+        key: discovered_key(found.datacenter, found.gateway),
+        discovered: Some((found.datacenter.to_owned(), found.gateway.to_owned())),
         // Both ends learn of each other at once; the one with the greater name waits for the other to dial, unless only it can dial.
-        patient: own > (found.datacenter, found.gateway) && dialable,
+        peer_dials_first: own > (found.datacenter, found.gateway) && dialable,
         addresses: found.addresses,
         seen: found.seen,
     });
@@ -91,7 +89,8 @@ mod tests {
         assert!((5..10).contains(&sent.len()), "{}", sent.len());
         for chunk in &sent {
             assert!(
-                GossipFrame { sites: chunk.clone(), ..GossipFrame::default() }.encoded_len() <= MAX_CHUNK_BYTES + 1024
+                GossipFrame { records: chunk.clone(), ..GossipFrame::default() }.encoded_len()
+                    <= MAX_CHUNK_BYTES + 1024
             );
         }
         assert_eq!(sent.concat(), records);
@@ -105,7 +104,7 @@ mod tests {
             neighbours: near.iter().map(|n| (*n).to_owned()).collect(),
             ..GatewayRecord::default()
         };
-        let forwarded = passed_on(&[record("a", &["b"]), record("b", &[]), record("c", &["a"])], "b");
+        let forwarded = records_to_forward(&[record("a", &["b"]), record("b", &[]), record("c", &["a"])], "b");
         assert_eq!(forwarded.iter().map(|s| s.datacenter.as_str()).collect::<Vec<_>>(), ["c"]);
     }
 }

@@ -22,8 +22,7 @@ pub struct PeerSync {
 
 impl PeerSync {
     /// Notes that the whole directory is being sent.
-    // rename-later: record_full_sync
-    pub fn whole(&mut self, now: Instant) {
+    pub fn record_full_sync(&mut self, now: Instant) {
         self.sent_at = Some(now);
         self.mismatches = 0;
         self.futile_resends += 1;
@@ -59,7 +58,7 @@ mod tests {
         let mut sync = PeerSync::default();
         assert!(!sync.compare(at(100), false, at(0), rtt), "an update may be in flight");
         assert!(sync.compare(at(150), false, at(0), rtt), "twice");
-        sync.whole(at(150));
+        sync.record_full_sync(at(150));
         assert!(!sync.compare(at(900), false, at(0), rtt), "not again so soon");
         assert!(!sync.compare(at(1200), true, at(0), rtt));
         assert!(sync.compare(at(1300), false, at(0), rtt), "the last update had time to arrive");
@@ -67,12 +66,12 @@ mod tests {
         let mut sent = 0;
         for ms in (1300..601_300).step_by(300) {
             if sync.compare(at(ms), false, at(0), rtt) {
-                sync.whole(at(ms));
+                sync.record_full_sync(at(ms));
                 sent += 1;
             }
         }
         assert!((8..=18).contains(&sent), "{sent} in ten minutes");
-        sync.whole(at(601_300));
+        sync.record_full_sync(at(601_300));
         assert!(!sync.compare(at(604_000), false, at(0), rtt) && sync.compare(at(604_000), false, at(603_000), rtt));
     }
 }

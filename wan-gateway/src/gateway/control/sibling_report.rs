@@ -1,6 +1,6 @@
 //! The report that a gateway gives to its siblings, the other gateways of its datacenter.
 
-use causeway_proto::federation::v1::{CertificateChain, SignedRecord, SiteStatus};
+use causeway_proto::federation::v1::{CertificateChain, GatewayStatus, SignedRecord};
 use http::HeaderName;
 use prost::Message;
 
@@ -15,7 +15,7 @@ pub(crate) const KNOWN_DIGEST: HeaderName = HeaderName::from_static("causeway-kn
 pub(crate) struct SiblingReport {
     /// Its status of all datacenters, without the links of its siblings.
     #[prost(message, repeated, tag = "1")]
-    pub(crate) statuses: Vec<SiteStatus>,
+    pub(crate) statuses: Vec<GatewayStatus>,
     /// Digest of its directory.
     #[prost(uint64, tag = "2")]
     pub(crate) digest: u64,

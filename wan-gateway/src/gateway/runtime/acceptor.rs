@@ -16,7 +16,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 
 use super::packet_forwarding::PacketForwarding;
-use crate::calls::tunnel::connections::Flows;
+use crate::calls::tunnel::connections::Tunnel;
 use crate::federation::join::service as join;
 use crate::federation::join::service::JoinService;
 use crate::gateway::handshakes::Handshakes;
@@ -48,7 +48,7 @@ pub(super) struct Acceptor {
     pub(super) events: mpsc::Sender<LinkEvent>,
     /// Serves joining datacenters; `None`: TLS does not offer their protocol.
     pub(super) join: Option<Arc<JoinService>>,
-    pub(super) tunnel: Flows,
+    pub(super) tunnel: Tunnel,
     /// Gateways that share an address with this one.
     pub(super) packet_forwarding: PacketForwarding,
     /// Client addresses slowed down for having too many links.
@@ -224,9 +224,12 @@ impl Acceptor {
 
     /// Forwards a connection to another gateway of our datacenter, undecoded.
     async fn forward(&self, mut stream: TcpStream, from: SocketAddr, to: SocketAddr) {
-        let Some(_share) =
-            self.forwarded.take(from.ip().to_canonical(), 1, MAX_FORWARDED_CONNECTIONS / 4, MAX_FORWARDED_CONNECTIONS)
-        else {
+        let Some(_share) = self.forwarded.try_reserve(
+            from.ip().to_canonical(),
+            1,
+            MAX_FORWARDED_CONNECTIONS / 4,
+            MAX_FORWARDED_CONNECTIONS,
+        ) else {
             return;
         };
         let work = async {

@@ -10,9 +10,10 @@ use arc_swap::ArcSwap;
 use causeway_certs::material::Material;
 use causeway_proto::federation::v1::directory_server::Directory;
 use causeway_proto::federation::v1::{
-    self as wire, ExamineReply, ExamineRequest, RenewReply, RenewRequest, SiteStatus, SitesReply, SitesRequest,
+    self as wire, DirectoryReply, DirectoryRequest, ExamineReply, ExamineRequest, GatewayStatus, RenewReply,
+    RenewRequest,
 };
-use causeway_proto::meta::{ResponseMeta, Meta};
+use causeway_proto::meta::{Meta, ResponseMeta};
 use causeway_proto::rejection::Reason;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tonic::{Request, Response, Status};
@@ -38,7 +39,7 @@ pub(super) struct Examiner {
     pub(super) config: Arc<Config>,
     pub(super) dialler: Dialler,
     pub(super) material: Arc<Material>,
-    pub(super) statuses: watch::Receiver<Arc<Vec<SiteStatus>>>,
+    pub(super) statuses: watch::Receiver<Arc<Vec<GatewayStatus>>>,
     pub(super) anomalies: Arc<ArcSwap<Anomalies>>,
     pub(super) removals: Arc<RemovedDatacenters>,
     pub(super) commands: mpsc::Sender<Command>,
@@ -49,7 +50,7 @@ impl Examiner {
     pub(super) async fn examine(&self, datacenter: Option<String>) -> Result<Vec<Finding>, UnknownDatacenter> {
         let datacenter = datacenter.map(|name| name.to_ascii_lowercase());
         let statuses = self.statuses.borrow().clone();
-        let named = |s: &SiteStatus| s.site.as_ref().map(|s| s.datacenter.clone());
+        let named = |s: &GatewayStatus| s.record.as_ref().map(|s| s.datacenter.clone());
         let is_requested = |dc: &String| datacenter.as_ref().is_none_or(|d| d == dc);
         let others: Vec<String> = statuses.iter().filter(|s| !s.local).filter_map(named).filter(is_requested).collect();
 
@@ -116,7 +117,7 @@ impl Examiner {
 
 /// The gRPC service `Directory`.
 pub(super) struct DirectoryService {
-    pub(super) statuses: watch::Receiver<Arc<Vec<SiteStatus>>>,
+    pub(super) statuses: watch::Receiver<Arc<Vec<GatewayStatus>>>,
     pub(super) history: watch::Receiver<History>,
     pub(super) gateway: String,
     pub(super) renewal: Renewal,
@@ -124,13 +125,13 @@ pub(super) struct DirectoryService {
     pub(super) examinations: Arc<Semaphore>,
 }
 
-fn answer(index: u64, reply: SitesReply) -> Response<SitesReply> {
+fn answer(index: u64, reply: DirectoryReply) -> Response<DirectoryReply> {
     ResponseMeta { index, known_leader: true, last_contact: Duration::ZERO, filtered: false }.response(reply)
 }
 
 impl DirectoryService {
     /// All datacenters with their links and the last changes; a blocking query if the request has an index.
-    async fn links(&self, meta: &Meta, changes: usize) -> Response<SitesReply> {
+    async fn links(&self, meta: &Meta, changes: usize) -> Response<DirectoryReply> {
         let mut history = self.history.clone();
         if meta.min_index > 0 {
             // Each gateway has indexes of its own, so a client with a higher one waits only for the next change.
@@ -147,7 +148,7 @@ impl DirectoryService {
         };
         // Read after the index, so that the data is never older than it.
         let statuses = self.statuses.borrow().as_ref().clone();
-        answer(index, SitesReply { sites: statuses, gateway: self.gateway.clone(), changes, changes_since_ms })
+        answer(index, DirectoryReply { gateways: statuses, gateway: self.gateway.clone(), changes, changes_since_ms })
     }
 }
 
@@ -178,7 +179,7 @@ impl Directory for DirectoryService {
         self.renewal.renew(request.get_ref(), SystemTime::now()).map(Response::new)
     }
 
-    async fn sites(&self, request: Request<SitesRequest>) -> Result<Response<SitesReply>, Status> {
+    async fn sites(&self, request: Request<DirectoryRequest>) -> Result<Response<DirectoryReply>, Status> {
         let meta = Meta::read(request.metadata().as_ref());
         if request.get_ref().links {
             return Ok(self.links(&meta, request.get_ref().changes as usize).await);
@@ -196,6 +197,9 @@ impl Directory for DirectoryService {
         for status in &mut statuses {
             status.links.clear();
         }
-        Ok(answer(index, SitesReply { sites: statuses, gateway: self.gateway.clone(), ..SitesReply::default() }))
+        Ok(answer(
+            index,
+            DirectoryReply { gateways: statuses, gateway: self.gateway.clone(), ..DirectoryReply::default() },
+        ))
     }
 }

@@ -121,7 +121,7 @@ impl PacketForwarding {
             }
 
             failures += 1;
-            tokio::time::sleep(backoff::pause(MIN_RETRY_DELAY, MAX_RETRY_DELAY, failures, rand::random())).await;
+            tokio::time::sleep(backoff::delay(MIN_RETRY_DELAY, MAX_RETRY_DELAY, failures, rand::random())).await;
         }
     }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use causeway_proto::channel::{Request, Response};
-use causeway_proto::meta::{ResponseMeta, Meta};
+use causeway_proto::meta::{Meta, ResponseMeta};
 use causeway_proto::peer::{Peer, Role};
 use causeway_proto::rejection::Reason;
 use http::HeaderMap;
@@ -40,7 +40,7 @@ impl SiblingService {
 
     pub(super) async fn call(&self, request: Request) -> Response {
         let own = &self.config.datacenter;
-        if !request.extensions().get::<Peer>().is_some_and(|peer| peer.is(Role::Gateway, own)) {
+        if !request.extensions().get::<Peer>().is_some_and(|peer| peer.has_role(Role::Gateway, own)) {
             return Reason::Denied
                 .status(format!("this request needs the certificate of a gateway of {own}"))
                 .into_http();

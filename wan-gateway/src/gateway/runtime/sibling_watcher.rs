@@ -6,11 +6,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use causeway_proto::channel::{Channel, MAX_MESSAGE, Request};
-use causeway_proto::federation::v1::SitesRequest;
+use causeway_proto::channel::{Channel, MAX_MESSAGE_BYTES, Request};
+use causeway_proto::federation::v1::DirectoryRequest;
 use causeway_proto::federation::v1::directory_client::DirectoryClient;
 use causeway_proto::member::Members;
-use causeway_proto::meta::{ResponseMeta, Meta};
+use causeway_proto::meta::{Meta, ResponseMeta};
 use causeway_proto::peer::Role;
 use causeway_proto::rejection::Reason;
 use causeway_rpc::dial::Dialer;
@@ -89,8 +89,9 @@ impl SiblingWatcher {
     }
 
     async fn follow(&self, name: String, address: SocketAddr) {
-        let sibling = Sibling::new(&name, &self.config.datacenter, || self.dialer.separate(address, Role::Gateway));
-        let channel = self.dialer.separate(address, Role::Gateway);
+        let sibling =
+            Sibling::new(&name, &self.config.datacenter, || self.dialer.dedicated_channel(address, Role::Gateway));
+        let channel = self.dialer.dedicated_channel(address, Role::Gateway);
         let mut known = Known::default();
         let mut failures = 0_u32;
         loop {
@@ -123,7 +124,7 @@ impl SiblingWatcher {
             let delay = if failures == 0 {
                 QUERY_DELAY
             } else {
-                backoff::pause(QUERY_DELAY, MAX_QUERY_DELAY, failures, rand::random())
+                backoff::delay(QUERY_DELAY, MAX_QUERY_DELAY, failures, rand::random())
             };
             tokio::time::sleep(delay).await;
         }
@@ -147,7 +148,7 @@ async fn query(channel: &Channel, known: Known) -> Result<(u64, SiblingReport), 
     }
 
     let index = ResponseMeta::read(response.headers()).index;
-    let body = Limited::new(response.into_body(), MAX_MESSAGE).collect().await;
+    let body = Limited::new(response.into_body(), MAX_MESSAGE_BYTES).collect().await;
     let body = body.map_err(|error| Reason::Unreachable.status(error.to_string()))?.to_bytes();
     let report = SiblingReport::decode(body).map_err(|error| Reason::Internal.status(error.to_string()))?;
     Ok((index, report))
@@ -155,8 +156,8 @@ async fn query(channel: &Channel, known: Known) -> Result<(u64, SiblingReport), 
 
 /// A gateway of release 0.2.0 or earlier uses no siblings, so the status that it gives to servers is all its own.
 async fn query_earlier_release(channel: &Channel, meta: &Meta) -> Result<(u64, SiblingReport), Status> {
-    let mut client = DirectoryClient::new(channel.clone()).max_decoding_message_size(MAX_MESSAGE);
-    let reply = client.sites(meta.request(SitesRequest { links: true, ..SitesRequest::default() })).await?;
-    let index = ResponseMeta::of(&reply).index;
-    Ok((index, SiblingReport { statuses: reply.into_inner().sites, ..SiblingReport::default() }))
+    let mut client = DirectoryClient::new(channel.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES);
+    let reply = client.sites(meta.request(DirectoryRequest { links: true, ..DirectoryRequest::default() })).await?;
+    let index = ResponseMeta::from_response(&reply).index;
+    Ok((index, SiblingReport { statuses: reply.into_inner().gateways, ..SiblingReport::default() }))
 }

@@ -10,7 +10,7 @@ use arc_swap::ArcSwap;
 use causeway_certs::authority::CurrentAuthority;
 use causeway_certs::material::Material;
 use causeway_proto::channel::Channel;
-use causeway_proto::federation::v1::{NameClaim, SiteStatus};
+use causeway_proto::federation::v1::{GatewayStatus, NameClaim};
 use causeway_proto::member::Members;
 use causeway_util::tasks::Tasks;
 use futures::future::BoxFuture;
@@ -25,7 +25,7 @@ use super::packet_forwarding::PacketForwarding;
 use super::{Gateway, Listeners, remote_channel};
 use crate::calls::credentials::{self, Releases};
 use crate::calls::routes::Routes;
-use crate::calls::tunnel::connections::{Flows, Parts as TunnelParts};
+use crate::calls::tunnel::connections::{Parts as TunnelParts, Tunnel};
 use crate::calls::views::multiplexer::{Bounds, ViewMultiplexer};
 use crate::config::Config;
 use crate::diagnostics::doctor::Finding;
@@ -244,7 +244,7 @@ impl SavedState {
                 rand::random()
             });
             let records = disk::load(&dir);
-            let datacenters = records.sites.iter().map(|record| record.datacenter.clone());
+            let datacenters = records.records.iter().map(|record| record.datacenter.clone());
             let releases = credentials::store::load(&dir, datacenters);
             Self {
                 releases,
@@ -329,7 +329,7 @@ struct Common {
     endpoint: Endpoint,
     local_addr: SocketAddr,
     routes: Arc<ArcSwap<Routes>>,
-    statuses: watch::Receiver<Arc<Vec<SiteStatus>>>,
+    statuses: watch::Receiver<Arc<Vec<GatewayStatus>>>,
     removals: Arc<RemovedDatacenters>,
     /// Client addresses slowed down for having too many links.
     slowed: Arc<SlowedAddresses>,
@@ -363,8 +363,8 @@ impl Common {
         Some(Arc::new(JoinService::open(parts)))
     }
 
-    fn tunnel(&self, services: Option<Channel>, udp: &Arc<Socket>) -> Flows {
-        Flows::new(TunnelParts {
+    fn tunnel(&self, services: Option<Channel>, udp: &Arc<Socket>) -> Tunnel {
+        Tunnel::new(TunnelParts {
             config: Arc::clone(&self.config),
             settings: Arc::clone(&self.context.settings),
             endpoint: self.endpoint.clone(),
@@ -406,7 +406,7 @@ impl Common {
         sockets: Sockets,
         qlog: &Qlog,
         join: Option<Arc<JoinService>>,
-        tunnel: &Flows,
+        tunnel: &Tunnel,
         events: &mpsc::Sender<LinkEvent>,
     ) -> Listeners {
         let packet_forwarding = PacketForwarding {

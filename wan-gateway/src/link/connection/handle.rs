@@ -206,8 +206,7 @@ pub(crate) enum LinkEvent {
         result: Result<Transport, String>,
     },
     /// A call needs a link to this datacenter.
-    // rename-later: LinkRequested
-    Wanted(String),
+    LinkRequested(String),
     Frame(ConnId, GossipFrame),
     Answered(ConnId),
     /// A call on the link has waited for an answer longer than usual.
@@ -223,8 +222,7 @@ pub(crate) enum LinkEvent {
     Examine(ConnId, Question),
     Report(ConnId, Report),
     /// The peer cannot dial, and asks for a connection for flows.
-    // rename-later: TunnelRequested
-    Flows(ConnId),
+    TunnelRequested(ConnId),
     /// The peer exceeded a limit.
     Refused(ConnId, Bound),
     Closed(ConnId, DisconnectReason),

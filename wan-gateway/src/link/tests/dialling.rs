@@ -25,7 +25,7 @@ fn a_suspected_link_is_dialled_anew_and_then_replaced() {
 #[test]
 fn a_silent_link_that_comes_back_stays_and_what_was_dialled_meanwhile_goes() {
     let (mut links, t0) = start();
-    let known = Target { learnt: Some(("b".into(), "g".into())), ..target("b/g") };
+    let known = Target { discovered: Some(("b".into(), "g".into())), ..target("b/g") };
     links.handle(t0, Event::Targets(vec![known]));
     up(&mut links, t0, 1, "g", Some(("b/g".into(), 1)));
     let mut dialled = None;
@@ -37,7 +37,7 @@ fn a_silent_link_that_comes_back_stays_and_what_was_dialled_meanwhile_goes() {
         }
     });
     assert_eq!(links.suspected(), BTreeSet::from(["b".to_owned()]));
-    links.handle(t0 + ms(2000), Event::Heard { conn: 1, rtt: ms(10) });
+    links.handle(t0 + ms(2000), Event::ProbeAnswered { conn: 1, rtt: ms(10) });
     assert!(links.suspected().is_empty());
     links.effects();
     up(&mut links, t0 + ms(2010), 2, "g", Some(dialled.expect("no dial while suspected")));
@@ -49,7 +49,7 @@ fn a_silent_link_that_comes_back_stays_and_what_was_dialled_meanwhile_goes() {
 #[test]
 fn a_broken_tcp_connection_fails_no_call_before_a_dial_has_failed() {
     let (mut links, t0) = start();
-    let key = learnt_key("b", "g");
+    let key = discovered_key("b", "g");
     links.handle(t0, Event::Targets(vec![learnt("b", "g")]));
     up(&mut links, t0, 1, "g", Some((key.clone(), 0)));
     tcp_up(&mut links, t0, 2, "g");
@@ -76,13 +76,13 @@ fn a_broken_tcp_connection_says_nothing_of_a_gateway_behind_a_shared_address() {
         links.set_shares_address(ours);
         let targets = ["g", "h"].map(|gateway| if theirs { shared(gateway) } else { alone(gateway) });
         links.handle(t0, Event::Targets(targets.to_vec()));
-        let dialled = || theirs.then(|| (learnt_key("b", "g"), 0));
+        let dialled = || theirs.then(|| (discovered_key("b", "g"), 0));
         up(&mut links, t0, 1, "g", dialled());
         let datacenter = "b".to_owned();
         let kind = TransportKind::Tcp;
         links.handle(t0, Event::Connected { conn: 2, dialled: dialled(), datacenter, kind });
-        links.handle(t0, Event::Hello { conn: 2, gateway: "g".into(), life: 0 });
-        links.handle(t0, Event::Heard { conn: 1, rtt: ms(1) });
+        links.handle(t0, Event::Greeting { conn: 2, gateway: "g".into(), incarnation: 0 });
+        links.handle(t0, Event::ProbeAnswered { conn: 1, rtt: ms(1) });
         links.handle(t0, Event::Closed { conn: 2, end: End::Gone, reason: "reset".into() });
         assert_eq!(links.redialled(t0).get("b"), keeps_timeout.then_some(&(t0 + REDIAL_TIMEOUT)));
         run(&mut links, t0, t0 + ms(3000), |links, now, effect| {
@@ -120,10 +120,10 @@ fn in_an_outage_no_second_of_an_attempt_passes_without_a_first_packet() {
     let mut attempts = 0;
     let mut seen = Vec::new();
     run(&mut links, t0, t0 + ms(30_000), |links, now, effect| {
-        if let Effect::Dial { key, attempt, ways, deadline, .. } = effect {
+        if let Effect::Dial { key, attempt, transports, deadline, .. } = effect {
             attempts += 1;
             // QUIC resends the first packet after 0.3, 0.9 and 2.1 s, for as long as the attempt lasts.
-            let quic = ways.iter().filter(|w| w.kind.is_quic());
+            let quic = transports.iter().filter(|w| w.kind.is_quic());
             let sent =
                 quic.flat_map(|w| [0, 300, 900, 2100].map(|later| w.after + ms(later))).filter(|at| *at < deadline);
             seen.extend(sent.map(|at| now + at).filter(|_| attempts > 1));
@@ -164,7 +164,7 @@ fn made_up_gateways_keep_no_known_one_waiting() {
     let known = learnt("b", "g");
     links.handle(t0, Event::Targets(vec![known.clone()]));
     up(&mut links, t0, 1, "g", None);
-    links.handle(t0, Event::Heard { conn: 1, rtt: ms(10) });
+    links.handle(t0, Event::ProbeAnswered { conn: 1, rtt: ms(10) });
     let made_up = (0..300).map(|n| learnt(&format!("a{n}"), "g"));
     links.handle(t0 + ms(10), Event::Targets(made_up.chain([known]).collect()));
     links.handle(t0 + ms(200), Event::Tick);
@@ -230,10 +230,10 @@ fn who_rejects_our_certificate_is_dialled_once_a_minute_and_soon_when_it_is_rene
 #[test]
 fn the_reason_of_a_refusal_outlives_refusals_without_one() {
     let (mut links, t0) = start();
-    let key = learnt_key("b", "g");
+    let key = discovered_key("b", "g");
     let mut expected = target("b:1");
     expected.key.clone_from(&key);
-    expected.learnt = Some(("b".into(), "g".into()));
+    expected.discovered = Some(("b".into(), "g".into()));
     links.handle(t0, Event::Targets(vec![expected]));
     let mut dials = 0;
     run(&mut links, t0, t0 + ms(60_000), |links, now, e| {
@@ -259,9 +259,9 @@ fn the_reason_of_a_refusal_outlives_refusals_without_one() {
 fn gateways_behind_one_address_are_not_dialled_in_circles() {
     let (mut links, t0) = start();
     let target = |gateway: &str| Target {
-        key: learnt_key("b", gateway),
+        key: discovered_key("b", gateway),
         addresses: vec!["shared:443".into()],
-        learnt: Some(("b".into(), gateway.into())),
+        discovered: Some(("b".into(), gateway.into())),
         ..Target::default()
     };
     links.handle(t0, Event::Targets(["g1", "g2", "g3"].map(target).to_vec()));
@@ -272,16 +272,16 @@ fn gateways_behind_one_address_are_not_dialled_in_circles() {
     let mut dials = 0;
     let mut peer_is_draining = 0;
     run(&mut links, t0, back + ms(400_000), |links, now, effect| match effect {
-        Effect::Dial { key, attempt, gateway, ways, .. } => {
+        Effect::Dial { key, attempt, gateway, transports, .. } => {
             dials += u32::from(now < back);
             let conn = next;
             let gateway = if now < back { "g1".to_owned() } else { gateway.unwrap() };
             next += 1;
-            let kind = ways[0].kind;
+            let kind = transports[0].kind;
             links.handle(now, Event::Connected { conn, dialled: Some((key, attempt)), datacenter: "b".into(), kind });
-            links.handle(now, Event::Hello { conn, gateway, life: 7 });
+            links.handle(now, Event::Greeting { conn, gateway, incarnation: 7 });
         }
-        Effect::Probe(conn) => links.handle(now, Event::Heard { conn, rtt: ms(10) }),
+        Effect::Probe(conn) => links.handle(now, Event::ProbeAnswered { conn, rtt: ms(10) }),
         Effect::State(_, State::Draining) => peer_is_draining += 1,
         _ => {}
     });
@@ -310,9 +310,9 @@ fn a_gateway_behind_a_shared_address_is_dialled_soon_once_its_neighbours_see_it(
             let kind = TransportKind::Quic;
             links.handle(now, Event::Connected { conn: next, dialled, datacenter: "b".into(), kind });
             let gateway = if now < back { "g1" } else { "g2" }.to_owned();
-            links.handle(now, Event::Hello { conn: next, gateway, life: 7 });
+            links.handle(now, Event::Greeting { conn: next, gateway, incarnation: 7 });
         }
-        Effect::Probe(conn) => links.handle(now, Event::Heard { conn, rtt: ms(10) }),
+        Effect::Probe(conn) => links.handle(now, Event::ProbeAnswered { conn, rtt: ms(10) }),
         _ => {}
     };
     run(&mut links, t0, back, &mut answer);
@@ -326,10 +326,15 @@ fn gateways_that_answered_before_a_restart_are_dialled_often() {
     let longest_backoff = |answered: bool| {
         let (mut links, t0) = start();
         if answered {
-            links.remember(BTreeSet::from([learnt_key("b", "g")]));
+            links.remember(BTreeSet::from([discovered_key("b", "g")]));
         }
         let learnt = Some(("b".into(), "g".into()));
-        let target = Target { key: learnt_key("b", "g"), addresses: vec!["h:1".into()], learnt, ..Target::default() };
+        let target = Target {
+            key: discovered_key("b", "g"),
+            addresses: vec!["h:1".into()],
+            discovered: learnt,
+            ..Target::default()
+        };
         links.handle(t0, Event::Targets(vec![target]));
         let mut before = t0;
         let mut longest = Duration::ZERO;

@@ -95,8 +95,7 @@ pub(crate) struct DialTarget {
     pub(crate) expect: Option<String>,
     /// Gateway that must answer, if several share an address; `None`: any.
     pub(crate) gateway: Option<String>,
-    // rename-later: transports
-    pub(crate) ways: Vec<DelayedTransport>,
+    pub(crate) transports: Vec<DelayedTransport>,
     pub(crate) deadline: Duration,
 }
 
@@ -141,13 +140,13 @@ impl Dialler {
             let errors = errors.into_iter().map(|(kind, error)| (kind, error.text)).collect();
             let proxy = self.context.settings.proxy.is_some();
             let transports: Vec<DelayedTransport> =
-                target.ways.iter().filter(|t| t.kind != TransportKind::Proxy || proxy).copied().collect();
+                target.transports.iter().filter(|t| t.kind != TransportKind::Proxy || proxy).copied().collect();
             let reason = super::origin(transport.kind(), &transports, started.elapsed(), &errors, "");
             return Ok(DialledTransport { transport, reason });
         }
 
         for delayed in
-            target.ways.iter().filter(|t| t.kind != TransportKind::Proxy || self.context.settings.proxy.is_some())
+            target.transports.iter().filter(|t| t.kind != TransportKind::Proxy || self.context.settings.proxy.is_some())
         {
             failed.entry(delayed.kind.as_str()).or_insert_with(|| {
                 let at = target.addresses.join(", ");
@@ -185,7 +184,7 @@ impl Dialler {
         let expect = target.expect.as_deref();
         let mut tries: FuturesUnordered<Try<'_>> = FuturesUnordered::new();
         if let Some(proxy) = &self.context.settings.proxy
-            && let Some(delayed) = target.ways.iter().find(|t| t.kind == TransportKind::Proxy)
+            && let Some(delayed) = target.transports.iter().find(|t| t.kind == TransportKind::Proxy)
         {
             let may = |a: &String| self.guard.is_configured(a) || self.guard.allows_by_proxy(a);
             let served = target.addresses.iter().filter(|a| proxy.serves(a) && may(a)).take(MAX_DIALLED_ADDRESSES);
@@ -221,7 +220,7 @@ impl Dialler {
         name: String,
         progress: &Progress,
     ) -> Result<Transport, (TransportKind, DialError)> {
-        let first = target.ways.first().map_or(TransportKind::Quic, |t| t.kind);
+        let first = target.transports.first().map_or(TransportKind::Quic, |t| t.kind);
         let mut last = (first, DialError::new(Fault::Name, "no address"));
         let mut resolved: Vec<SocketAddr> = Vec::new();
         for address in &target.addresses {
@@ -251,7 +250,7 @@ impl Dialler {
         resolved.truncate(MAX_DIALLED_ADDRESSES);
         let mut tries: FuturesUnordered<Try<'_>> = FuturesUnordered::new();
 
-        for delayed in target.ways.iter().filter(|t| t.kind != TransportKind::Proxy) {
+        for delayed in target.transports.iter().filter(|t| t.kind != TransportKind::Proxy) {
             for (i, addr) in resolved.iter().copied().enumerate() {
                 let after = delayed.after + CONNECTION_ATTEMPT_DELAY * u32::try_from(i).unwrap_or(u32::MAX);
                 let kind = delayed.kind;
@@ -322,7 +321,7 @@ impl Dialler {
         expect: Option<&str>,
         name: String,
     ) -> Result<Transport, DialError> {
-        let (stream, addr) = tunnel(proxy, target).await?;
+        let (stream, addr) = connect_through_proxy(proxy, target).await?;
         self.handshake(stream, addr, TransportKind::Proxy, expect, name).await.map_err(|error| error.about(target))
     }
 
@@ -403,7 +402,7 @@ async fn resolve(name: String) -> std::io::Result<Vec<SocketAddr>> {
 impl Proxy {
     /// Connects to `host:port` through the proxy.
     pub async fn connect(&self, target: &str) -> std::io::Result<TcpStream> {
-        tunnel(self, target).await.map(|(stream, _)| stream).map_err(std::io::Error::other)
+        connect_through_proxy(self, target).await.map(|(stream, _)| stream).map_err(std::io::Error::other)
     }
 }
 
@@ -431,8 +430,7 @@ where
 }
 
 /// Connects to `host:port` through a proxy, with HTTP CONNECT; also returns the proxy's address.
-// rename-later: connect_through_proxy
-pub(crate) async fn tunnel(proxy: &Proxy, target: &str) -> Result<(TcpStream, SocketAddr), DialError> {
+pub(crate) async fn connect_through_proxy(proxy: &Proxy, target: &str) -> Result<(TcpStream, SocketAddr), DialError> {
     let at = |error: std::io::Error| DialError::from(error).about(format!("the proxy {}", proxy.address()));
     let request =
         proxy.request(target).ok_or_else(|| DialError::new(Fault::Name, format!("{target:?} is no address")))?;

@@ -20,7 +20,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, D
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::{ACCEPTOR, CLOSE, DATAGRAM, DIALLER, MAX_PAYLOAD, PIECE, PREFIX, parse, prefix};
+use super::{ACCEPTOR, CLOSE, DATAGRAM, DIALLER, MAX_CHUNK_BYTES, MAX_PAYLOAD_BYTES, PREFIX, parse, prefix};
 use crate::transport::{CloseCode, DisconnectReason, ReadError, ReceivedFrame, SendError, Settings, TransportKind};
 
 /// Buffer between HTTP/2 and the framing, in bytes.
@@ -411,8 +411,8 @@ impl Pump {
         mut client: impl AsyncWrite + Unpin,
         mut server: impl AsyncWrite + Unpin,
     ) -> io::Result<DisconnectReason> {
-        let mut read = BufReader::with_capacity(MAX_PAYLOAD, read);
-        let mut buffer = vec![0; MAX_PAYLOAD];
+        let mut read = BufReader::with_capacity(MAX_PAYLOAD_BYTES, read);
+        let mut buffer = vec![0; MAX_PAYLOAD_BYTES];
         loop {
             let mut head = [0; PREFIX];
             read.read_exact(&mut head).await?;
@@ -445,8 +445,8 @@ impl Pump {
         mut server: impl AsyncRead + Unpin,
         mut out: mpsc::Receiver<Bytes>,
     ) -> io::Result<DisconnectReason> {
-        let (mut first, mut second) = (vec![0; PIECE], vec![0; PIECE]);
-        let mut frame = BytesMut::with_capacity(PIECE + PREFIX);
+        let (mut first, mut second) = (vec![0; MAX_CHUNK_BYTES], vec![0; MAX_CHUNK_BYTES]);
+        let mut frame = BytesMut::with_capacity(MAX_CHUNK_BYTES + PREFIX);
         loop {
             let (channel, payload) = tokio::select! {
                 () = self.shared.close.cancelled() => (CLOSE, None),

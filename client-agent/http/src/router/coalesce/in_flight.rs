@@ -147,7 +147,7 @@ impl Waiter<'_> {
         let is_stored = answer.as_ref().is_ok_and(|reply| !reply.is_current());
         let early =
             (is_stored || tries < MAX_RETRIES) && self.left() > MIN_TIME_LEFT && !self.key.has_change(answer, false);
-        early.then(|| backoff::pause(FIRST_RETRY_DELAY, MAX_RETRY_DELAY, tries.saturating_add(1), rand::random()))
+        early.then(|| backoff::delay(FIRST_RETRY_DELAY, MAX_RETRY_DELAY, tries.saturating_add(1), rand::random()))
     }
 
     /// Whether this is a blocking query.

@@ -8,7 +8,9 @@ use causeway_api::filter_fields;
 use causeway_api::render::{MemberJson, member_tags};
 use causeway_proto::access::Access;
 use causeway_proto::federation::directory_client::DirectoryClient;
-use causeway_proto::federation::{GatewayRecord, Server, SiteState, SiteStatus, SitesReply, SitesRequest};
+use causeway_proto::federation::{
+    DirectoryReply, DirectoryRequest, GatewayRecord, GatewayState, GatewayStatus, Server,
+};
 use causeway_proto::member::{Member, MemberStatus, tag};
 
 use crate::call::{Call, call_once};
@@ -61,17 +63,17 @@ struct WanMember {
 }
 
 /// Servers of all datacenters, by name. Those of an unreachable datacenter count as failed.
-fn wan_members(reply: &SitesReply) -> Vec<WanMember> {
+fn wan_members(reply: &DirectoryReply) -> Vec<WanMember> {
     let mut all: Vec<WanMember> = Vec::new();
-    for status in &reply.sites {
-        let Some(record) = &status.site else { continue };
+    for status in &reply.gateways {
+        let Some(record) = &status.record else { continue };
         let alive = match status.state() {
             _ if status.local => MemberStatus::Alive,
-            SiteState::Unreachable => MemberStatus::Failed,
-            SiteState::Left => MemberStatus::Left,
-            SiteState::Linked | SiteState::Unspecified => MemberStatus::Alive,
+            GatewayState::Unreachable => MemberStatus::Failed,
+            GatewayState::Left => MemberStatus::Left,
+            GatewayState::Linked | GatewayState::Unspecified => MemberStatus::Alive,
         };
-        let linked = !status.local && status.state() == SiteState::Linked;
+        let linked = !status.local && status.state() == GatewayState::Linked;
         let skew = linked.then(|| status.clock_skew_ms.to_string());
         for server in &record.servers {
             let (addr, port) = match server.address.parse::<SocketAddr>() {
@@ -94,15 +96,15 @@ fn wan_members(reply: &SitesReply) -> Vec<WanMember> {
 }
 
 /// The local servers, for a datacenter without a gateway.
-fn own_site(members: &[Member], datacenter: &str) -> SitesReply {
+fn own_site(members: &[Member], datacenter: &str) -> DirectoryReply {
     let servers = members
         .iter()
         .filter_map(|member| Some(Server { name: member.name.clone(), address: member.rpc_addr()?.to_string() }));
     let record =
         GatewayRecord { datacenter: datacenter.to_owned(), servers: servers.collect(), ..GatewayRecord::default() };
-    SitesReply {
-        sites: vec![SiteStatus { site: Some(record), local: true, ..SiteStatus::default() }],
-        ..SitesReply::default()
+    DirectoryReply {
+        gateways: vec![GatewayStatus { record: Some(record), local: true, ..GatewayStatus::default() }],
+        ..DirectoryReply::default()
     }
 }
 
@@ -132,7 +134,7 @@ async fn wan(call: &Call<'_>, filter: Option<&Filter>) -> Result<Reply, Failure>
     let known = call.ctx.members.members();
     let reply = if known.iter().any(|member| member.gateway_addr().is_some()) {
         let meta = causeway_proto::meta::Meta { datacenter: None, ..call.meta()? };
-        call_once!(call, meta, DirectoryClient<_>, sites, SitesRequest::default())?.0
+        call_once!(call, meta, DirectoryClient<_>, sites, DirectoryRequest::default())?.0
     } else {
         own_site(&known, &call.ctx.info.datacenter)
     };
@@ -186,8 +188,8 @@ mod tests {
 
     #[test]
     fn datacenters_as_wan_members() {
-        let record = |dc: &str, state: SiteState, local: bool| SiteStatus {
-            site: Some(GatewayRecord {
+        let record = |dc: &str, state: GatewayState, local: bool| GatewayStatus {
+            record: Some(GatewayRecord {
                 datacenter: dc.into(),
                 servers: vec![Server { name: "s1".into(), address: "10.0.0.1:8300".into() }],
                 ..GatewayRecord::default()
@@ -195,15 +197,15 @@ mod tests {
             state: state.into(),
             local,
             clock_skew_ms: 1_900_000,
-            ..SiteStatus::default()
+            ..GatewayStatus::default()
         };
-        let reply = SitesReply {
-            sites: vec![
-                record("dc3", SiteState::Linked, false),
-                record("dc2", SiteState::Unreachable, false),
-                record("dc1", SiteState::Linked, true),
+        let reply = DirectoryReply {
+            gateways: vec![
+                record("dc3", GatewayState::Linked, false),
+                record("dc2", GatewayState::Unreachable, false),
+                record("dc1", GatewayState::Linked, true),
             ],
-            ..SitesReply::default()
+            ..DirectoryReply::default()
         };
         let members = wan_members(&reply);
         let shown: Vec<_> = members.iter().map(|m| (m.name.as_str(), m.port, m.status)).collect();

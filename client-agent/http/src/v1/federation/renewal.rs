@@ -1,7 +1,7 @@
 //! The finding of `doctor` on whether any gateway of the federation can renew certificates.
 
 use causeway_proto::federation::directory_client::DirectoryClient;
-use causeway_proto::federation::{RenewRequest, SiteState, SiteStatus};
+use causeway_proto::federation::{GatewayState, GatewayStatus, RenewRequest};
 use causeway_proto::meta::Meta;
 use causeway_proto::rejection::Reason;
 use futures::StreamExt as _;
@@ -22,14 +22,16 @@ enum CaKey {
 }
 
 /// Asks this datacenter, and then the others, until one has the CA key.
-pub(super) async fn finding(call: &Call<'_>, known: &[SiteStatus]) -> Finding {
+pub(super) async fn finding(call: &Call<'_>, known: &[GatewayStatus]) -> Finding {
     let own = &call.ctx.info.datacenter;
     let mut answers = vec![(own.clone(), probe(call, None).await)];
 
     if answers[0].1 != CaKey::Present {
-        let others = known.iter().filter(|status| !status.local && status.state() != SiteState::Left);
+        let others = known.iter().filter(|status| !status.local && status.state() != GatewayState::Left);
         let others: Vec<(String, bool)> = others
-            .filter_map(|status| Some((status.site.as_ref()?.datacenter.clone(), status.state() == SiteState::Linked)))
+            .filter_map(|status| {
+                Some((status.record.as_ref()?.datacenter.clone(), status.state() == GatewayState::Linked))
+            })
             .collect();
         let probes = futures::stream::iter(others).map(|(name, is_linked)| async move {
             let key = if is_linked { probe(call, Some(name.clone())).await } else { CaKey::Unknown };
@@ -52,7 +54,7 @@ async fn probe(call: &Call<'_>, datacenter: Option<String>) -> CaKey {
     let meta = Meta { datacenter, trace: Some(call.trace), ..Meta::default() };
     let mut client = DirectoryClient::new(call.channel());
     match tokio::time::timeout(SERVERS_TIMEOUT, client.renew(meta.request(RenewRequest::default()))).await {
-        Ok(Err(status)) => match Reason::of(&status) {
+        Ok(Err(status)) => match Reason::from_status(&status) {
             Reason::Denied => CaKey::Present,
             Reason::NoPath => CaKey::Absent,
             _ => CaKey::Unknown,

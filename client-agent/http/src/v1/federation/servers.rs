@@ -11,7 +11,7 @@ pub(super) const MAX_REPLICATION_LAG_MS: u64 = 10_000;
 
 /// Whether no server answered. Then other requests to the servers fail, too.
 pub(super) fn are_silent(status: &Status) -> bool {
-    matches!(Reason::of(status), Reason::NoLeader | Reason::Unreachable | Reason::Deadline)
+    matches!(Reason::from_status(status), Reason::NoLeader | Reason::Unreachable | Reason::Deadline)
 }
 
 /// A finding on servers of the local datacenter that do not answer.

@@ -7,7 +7,9 @@ use causeway_api::documents::federation::{DatacenterLinks, FederationStatus, Lin
 use causeway_api::render::time;
 use causeway_proto::access::{Access, Permission};
 use causeway_proto::federation::directory_client::DirectoryClient;
-use causeway_proto::federation::{LinkStatus, SiteChange, SiteState, SiteStatus, SitesReply, SitesRequest};
+use causeway_proto::federation::{
+    DirectoryReply, DirectoryRequest, GatewayState, GatewayStatus, LinkStatus, PathChange,
+};
 use causeway_proto::meta::ResponseMeta;
 use serde::ser::SerializeStruct;
 use serde::{Serialize, Serializer};
@@ -29,7 +31,7 @@ struct FederationJson<'a> {
 }
 
 /// Recorded changes of links to other datacenters.
-struct HistoryJson<'a>(&'a SitesReply);
+struct HistoryJson<'a>(&'a DirectoryReply);
 
 impl Serialize for HistoryJson<'_> {
     fn serialize<S: Serializer>(&self, s: S) -> Result<S::Ok, S::Error> {
@@ -42,12 +44,12 @@ impl Serialize for HistoryJson<'_> {
     }
 }
 
-struct ChangeJson<'a>(&'a SiteChange);
+struct ChangeJson<'a>(&'a PathChange);
 
 /// Previous and current status of a datacenter's link, as JSON fields.
-pub(crate) fn fields(change: &SiteChange) -> [(&'static str, &str); 6] {
+pub(crate) fn fields(change: &PathChange) -> [(&'static str, &str); 6] {
     // Empty: the datacenter was not known before.
-    let was = if change.was() == SiteState::Unspecified { "" } else { state(change.was()) };
+    let was = if change.was() == GatewayState::Unspecified { "" } else { state(change.was()) };
     [
         ("Datacenter", &change.datacenter),
         ("Was", was),
@@ -102,26 +104,26 @@ fn link(l: &LinkStatus) -> Link {
     }
 }
 
-fn with_links(status: &SiteStatus) -> Option<DatacenterLinks> {
+fn with_links(status: &GatewayStatus) -> Option<DatacenterLinks> {
     Some(DatacenterLinks { status: status_document(status)?, links: status.links.iter().map(link).collect() })
 }
 
 /// Whether the requested datacenter answered. Servers of earlier releases ask their own gateway instead.
-fn is_of(reply: &SitesReply, datacenter: &str) -> bool {
-    let own = reply.sites.iter().filter(|status| status.local).filter_map(|status| status.site.as_ref());
+fn is_of(reply: &DirectoryReply, datacenter: &str) -> bool {
+    let own = reply.gateways.iter().filter(|status| status.local).filter_map(|status| status.record.as_ref());
     own.into_iter().any(|record| record.datacenter.eq_ignore_ascii_case(datacenter))
 }
 
 /// Asks a gateway of this datacenter, or of `?dc=`, for its links and its last `changes`. The gateway in this process answers if there is
 /// one.
-pub(crate) async fn query_gateway(call: &Call<'_>, changes: u32) -> Result<(SitesReply, ResponseMeta), Failure> {
+pub(crate) async fn query_gateway(call: &Call<'_>, changes: u32) -> Result<(DirectoryReply, ResponseMeta), Failure> {
     let mut options = call.options()?;
     let datacenter = options.meta.datacenter.clone();
     let gateway = call.ctx.federation.as_ref().filter(|_| datacenter.is_none()).map(|port| port.directory());
     let channel = gateway.unwrap_or_else(|| call.channel());
     let pending = current(&mut options, |meta| {
         let mut client = DirectoryClient::new(channel.clone()).max_decoding_message_size(MAX_RESPONSE_BYTES);
-        let request = meta.request(SitesRequest { links: true, changes });
+        let request = meta.request(DirectoryRequest { links: true, changes });
         async move { client.sites(request).await }
     });
     let (answer, _) =
@@ -141,7 +143,7 @@ pub(crate) async fn federation(call: &Call<'_>) -> Result<Reply, Failure> {
         text => text.parse().map_err(|_| Failure::bad(format!("changes is {text:?}: it must be a whole number")))?,
     };
     let (reply, answer) = query_gateway(call, changes).await?;
-    let datacenters = reply.sites.iter().filter_map(with_links).collect();
+    let datacenters = reply.gateways.iter().filter_map(with_links).collect();
     let status = FederationStatus { gateway: reply.gateway.clone(), datacenters };
     let history = (changes > 0).then_some(HistoryJson(&reply));
     Ok(call.json(&FederationJson { status, history })?.meta(&answer))
@@ -166,11 +168,11 @@ mod tests {
             ..LinkStatus::default()
         };
         let quic = LinkStatus { lost_packets: Some(0), clock_skew_ms: Some(-4), ..tcp.clone() };
-        let status = SiteStatus {
-            site: Some(GatewayRecord { datacenter: "dc2".into(), ..GatewayRecord::default() }),
-            state: SiteState::Linked.into(),
+        let status = GatewayStatus {
+            record: Some(GatewayRecord { datacenter: "dc2".into(), ..GatewayRecord::default() }),
+            state: GatewayState::Linked.into(),
             links: vec![tcp, quic],
-            ..SiteStatus::default()
+            ..GatewayStatus::default()
         };
         let json = serde_json::to_value(with_links(&status).unwrap()).unwrap();
         assert_eq!(json["Datacenter"], "dc2");
@@ -186,14 +188,14 @@ mod tests {
 
     #[test]
     fn changes_say_what_was_before() {
-        let change = SiteChange {
+        let change = PathChange {
             datacenter: "dc2".into(),
             time_ms: 2000,
-            state: SiteState::Unreachable.into(),
+            state: GatewayState::Unreachable.into(),
             reason: "connection refused".into(),
-            ..SiteChange::default()
+            ..PathChange::default()
         };
-        let reply = SitesReply { changes: vec![change], changes_since_ms: 1000, ..SitesReply::default() };
+        let reply = DirectoryReply { changes: vec![change], changes_since_ms: 1000, ..DirectoryReply::default() };
         let expected = serde_json::json!({
             "Since": "1970-01-01T00:00:01Z",
             "Changes": [{
@@ -206,12 +208,13 @@ mod tests {
 
     #[test]
     fn another_datacenter_is_not_taken_for_the_one_that_was_asked() {
-        let record = |datacenter: &str, local| SiteStatus {
-            site: Some(GatewayRecord { datacenter: datacenter.into(), ..GatewayRecord::default() }),
+        let record = |datacenter: &str, local| GatewayStatus {
+            record: Some(GatewayRecord { datacenter: datacenter.into(), ..GatewayRecord::default() }),
             local,
-            ..SiteStatus::default()
+            ..GatewayStatus::default()
         };
-        let reply = SitesReply { sites: vec![record("dc1", true), record("dc2", false)], ..SitesReply::default() };
+        let reply =
+            DirectoryReply { gateways: vec![record("dc1", true), record("dc2", false)], ..DirectoryReply::default() };
         assert!(is_of(&reply, "DC1") && !is_of(&reply, "dc2"));
     }
 }

@@ -32,6 +32,6 @@ fn document(listed: ListenerStatus) -> TunnelHost {
 }
 
 pub(crate) fn list(call: &Call<'_>) -> Result<Reply, Failure> {
-    let listed = call.ctx.reach.as_ref().map(causeway_agent::tunnel::Tunnel::list).unwrap_or_default();
+    let listed = call.ctx.tunnel.as_ref().map(causeway_agent::tunnel::Tunnel::list).unwrap_or_default();
     call.json(&listed.into_iter().map(document).collect::<Vec<_>>())
 }

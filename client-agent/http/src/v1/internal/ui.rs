@@ -122,7 +122,7 @@ impl Time {
 
 impl Serialize for Time {
     fn serialize<S: Serializer>(&self, s: S) -> Result<S::Ok, S::Error> {
-        TimeText::of(self.0.saturating_mul(1_000_000)).as_str().serialize(s)
+        TimeText::from_unix_nanos(self.0.saturating_mul(1_000_000)).as_str().serialize(s)
     }
 }
 

@@ -4,7 +4,7 @@
 use std::sync::OnceLock;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use causeway_certs::authority::{Authority, IssueError, SET_BACK};
+use causeway_certs::authority::{Authority, BACKDATE_DURATION, IssueError};
 use causeway_util::time;
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, SHA256, digest};
 use tokio_rustls::rustls::pki_types::CertificateDer;
@@ -50,8 +50,8 @@ fn make(now: SystemTime) -> Result<Root, IssueError> {
         id: id.join(":"),
         trust_domain: parts.join("-"),
         certificate,
-        not_before: written(now.checked_sub(SET_BACK).unwrap_or(UNIX_EPOCH)),
-        not_after: written(authority.ends()?),
+        not_before: written(now.checked_sub(BACKDATE_DURATION).unwrap_or(UNIX_EPOCH)),
+        not_after: written(authority.not_after()?),
     })
 }
 

@@ -8,13 +8,13 @@ use causeway_proto::acl::item::Item as Of;
 use causeway_proto::acl::{Bootstrap, Change, Item, Kind, ListRequest, PrimaryRecord, ReplicationReply};
 use causeway_proto::command::{Command, command};
 use causeway_proto::jobs::Job;
-use causeway_proto::member::{know_level, take_derived};
-use causeway_proto::meta::{ResponseMeta, Meta};
+use causeway_proto::member::{servers_accept_derived_tokens, servers_support_level};
+use causeway_proto::meta::{Meta, ResponseMeta};
 use causeway_proto::rejection::Reason;
-use causeway_util::uuid::random as uuid_v4;
+use causeway_util::uuid::v4_from_bits;
 use tonic::Status;
 
-use super::super::copies::{TokenCopy, are_as_before, changes};
+use super::super::copies::{TokenCopy, changes, have_legacy_secrets};
 use super::super::copy_plan::CopyPlan;
 use super::super::primary::{self, PrimaryStep};
 use super::super::write;
@@ -83,7 +83,7 @@ impl Acls {
             error: copied.error,
             refused: copied.refused,
             lag_ms: u64::try_from(lag.as_millis()).unwrap_or(u64::MAX),
-            with_secrets: are_as_before(&state),
+            with_secrets: have_legacy_secrets(&state),
             ..standing
         }
     }
@@ -125,13 +125,13 @@ impl Acls {
                 }
                 Err(status) => {
                     (last, failures) = (Comparison::default(), failures.saturating_add(1));
-                    (status.message().to_owned(), Reason::of(&status) == Reason::Denied)
+                    (status.message().to_owned(), Reason::from_status(&status) == Reason::Denied)
                 }
             };
 
             match error.as_str() {
-                "" => job.ran(Instant::now()),
-                reason => job.failed(Instant::now(), reason),
+                "" => job.record_success(Instant::now()),
+                reason => job.record_failure(Instant::now(), reason),
             }
             {
                 let mut copied = inner.copied.lock();
@@ -152,7 +152,7 @@ impl Acls {
             }
 
             if failures > 0 {
-                delay = causeway_util::backoff::pause(
+                delay = causeway_util::backoff::delay(
                     Duration::from_millis(200),
                     MAX_RETRY_DELAY,
                     failures,
@@ -180,17 +180,17 @@ impl Acls {
         };
 
         // Servers of the previous release find tokens only by their secrets.
-        let may_derive = take_derived(&self.0.gateways.members.borrow());
+        let may_derive = servers_accept_derived_tokens(&self.0.gateways.members.borrow());
         let list_items = |derived| {
             let unless_same = self.inputs(derived) == last.inputs;
             let request = ListRequest { copies: true, derived, unless_same, ..ListRequest::default() };
             gateways.call(&meta, BLOCKING_QUERY_WAIT + RESPONSE_TIMEOUT, request, client!(AclClient::list))
         };
-        let mut derived = may_derive && !are_as_before(&self.0.store.state());
+        let mut derived = may_derive && !have_legacy_secrets(&self.0.store.state());
         let mut reply = list_items(derived).await;
         let without_secrets = match &reply {
             Ok(reply) => reply.get_ref().redacted,
-            Err(status) => Reason::of(status) == Reason::Denied,
+            Err(status) => Reason::from_status(status) == Reason::Denied,
         };
         if may_derive && !derived && without_secrets {
             derived = true;
@@ -198,25 +198,25 @@ impl Acls {
         }
 
         let reply = reply?;
-        let at = ResponseMeta::of(&reply).index;
+        let at = ResponseMeta::from_response(&reply).index;
         let mut reply = reply.into_inner();
         // While servers are being upgraded, the copies omit what earlier releases do not know, and so until an operator rules out
         // a downgrade; the use of such features elsewhere must not do that. Once the log may contain them, all servers know them:
         // a server of an earlier release that appears later cannot join, and no longer affects the copies.
         let (may_go_back, primary_record) = {
             let state = self.0.store.state();
-            (!derived && are_as_before(&state), state.acl_primary().cloned())
+            (!derived && have_legacy_secrets(&state), state.acl_primary().cloned())
         };
 
         let mut inputs = self.inputs(derived);
         let mut lacking = 0;
-        if inputs.level < feature::TEMPLATED && (!inputs.upgraded || may_go_back) {
-            lacking = reply.items.iter().filter(|item| feature::grants_more(item)).count();
+        if inputs.level < feature::TEMPLATED_POLICIES_LEVEL && (!inputs.upgraded || may_go_back) {
+            lacking = reply.items.iter().filter(|item| feature::needs_feature_level_3(item)).count();
             reply.items.iter_mut().for_each(feature::as_first);
         }
 
         let own = &self.0.datacenter;
-        let step = primary::next_step(own, primary_record.as_deref(), reply.seat.as_ref());
+        let step = primary::next_step(own, primary_record.as_deref(), reply.primary_record.as_ref());
         match &step {
             PrimaryStep::Copy | PrimaryStep::Take(_) => {}
             PrimaryStep::NotYet => {
@@ -339,7 +339,7 @@ impl Acls {
     /// The current dependencies of a comparison.
     fn inputs(&self, derived: bool) -> ComparisonInputs {
         let state = self.0.store.state();
-        let upgraded = know_level(&self.0.gateways.members.borrow(), feature::TEMPLATED);
+        let upgraded = servers_support_level(&self.0.gateways.members.borrow(), feature::TEMPLATED_POLICIES_LEVEL);
         ComparisonInputs { own: state.acl_index(Kind::Unspecified), level: state.feature_level(), upgraded, derived }
     }
 
@@ -350,7 +350,7 @@ impl Acls {
         taken: bool,
         propose: &impl Fn(Command) -> F,
     ) -> Result<(), Status> {
-        let change = Change { seat: Some(primary_record.clone()), taken, ..Change::default() };
+        let change = Change { primary_record: Some(primary_record.clone()), taken, ..Change::default() };
         propose(Command { call: None, command: Some(command::Command::Acl(change)) }).await;
         let written = term(&self.0.store.state()) >= primary_record.term;
         written.then_some(()).ok_or_else(|| Reason::Internal.status("cannot record the primary datacenter"))
@@ -372,8 +372,7 @@ impl Acls {
     }
 
     /// Creates missing built-in items if this is the primary, and deletes expired tokens.
-    // rename-later: maintain
-    pub(crate) async fn keep<F: Future<Output = ()>>(&self, propose: impl Fn(Command) -> F) {
+    pub(crate) async fn maintain<F: Future<Output = ()>>(&self, propose: impl Fn(Command) -> F) {
         let inner = &*self.0;
         self.log_missing_tokens();
         loop {
@@ -395,7 +394,7 @@ impl Acls {
                 if let Some(secret) = inner.settings.initial_management.get()
                     && state.acl_by_secret(&secret.0).is_none()
                 {
-                    let accessor = uuid_v4(rand::random());
+                    let accessor = v4_from_bits(rand::random());
                     change.set.push(write::management(
                         accessor,
                         secret.0.clone(),
@@ -405,7 +404,7 @@ impl Acls {
                     // Prevents another bootstrap.
                     change.bootstrap = (state.acl_bootstrap() == 0).then(Bootstrap::default);
                     if change.bootstrap.is_some() {
-                        let id = || uuid_v4(rand::random());
+                        let id = || v4_from_bits(rand::random());
                         let tokens = inner.settings.initial_tokens.iter();
                         change.set.extend(tokens.flat_map(|token| write::initial(token, id(), id(), now_ns())));
                     }

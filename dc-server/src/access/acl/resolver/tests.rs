@@ -6,11 +6,11 @@ use causeway_proto::access::{DefaultPolicy, Tokens};
 use causeway_proto::acl::{Item, ItemsReply, ListRequest, TemplatedPolicy};
 use causeway_proto::channel::{Channel, Request};
 use causeway_proto::command::{Command, command};
-use causeway_proto::member::{Member, MemberStatus, tag, take_derived};
+use causeway_proto::member::{Member, MemberStatus, servers_accept_derived_tokens, tag};
 use causeway_proto::query::{ApplyRequest, PreparedQuery, Verb};
 use http_body_util::BodyExt;
 
-use super::super::copies::given;
+use super::super::copies::copy_for_datacenter;
 use super::filter::answer;
 use super::replication::Comparison;
 use super::*;
@@ -48,7 +48,7 @@ fn gateways_of(level: &str, primary: Channel) -> Gateways {
         tags: [(tag::ROLE, "consul"), (tag::FEATURE_LEVEL, level)].map(|(k, v)| (k.to_owned(), v.to_owned())).into(),
         status: MemberStatus::Alive,
     };
-    assert!(take_derived(std::slice::from_ref(&server)));
+    assert!(servers_accept_derived_tokens(std::slice::from_ref(&server)));
     Gateways {
         members: tokio::sync::watch::Sender::new(Arc::new(vec![server])).subscribe(),
         dial: Arc::new(|_| Channel::from_fn(|_: Request| async { Ok(Reason::Unreachable.status("").into_http()) })),
@@ -70,7 +70,7 @@ async fn copies_keep_their_secrets_until_that_is_ended() {
                 return Ok(Reason::Denied.status("no secrets").into_http());
             }
             let token = Token { accessor_id: "a".into(), secret_id: SECRET.into(), ..Token::default() };
-            let token = if list.derived { given(token, "dc2", false) } else { token };
+            let token = if list.derived { copy_for_datacenter(token, "dc2", false) } else { token };
             let items = vec![Item { item: Some(Of::Token(token)) }];
             Ok(answer(frame::body(&ItemsReply { items, ..ItemsReply::default() })))
         }
@@ -122,7 +122,7 @@ async fn an_earlier_release_among_the_members_takes_no_policies_away() {
     let lacks = acls.copy_once("dc1", &gateways, &Comparison::default(), &propose).await.unwrap().lacks;
     assert!(lacks.contains("1 tokens and roles are copied without names and templated policies"), "{lacks}");
     assert_eq!(policies(), 0);
-    propose(feature::raise(feature::TEMPLATED)).await;
+    propose(feature::raise(feature::TEMPLATED_POLICIES_LEVEL)).await;
     acls.copy_once("dc1", &gateways, &Comparison::default(), &propose).await.unwrap();
     assert_eq!(policies(), 1);
 }
@@ -138,7 +138,7 @@ async fn only_an_operator_ends_the_way_back_of_an_upgraded_datacenter() {
             let body = request.into_body().collect().await.unwrap().to_bytes();
             let list: ListRequest = frame::message(&body).unwrap();
             let token = Token { name: "deploy".into(), ..token() };
-            let token = if list.derived { given(token, "dc2", false) } else { token };
+            let token = if list.derived { copy_for_datacenter(token, "dc2", false) } else { token };
             let items = vec![Item { item: Some(Of::Token(token)) }];
             Ok(answer(frame::body(&ItemsReply { items, ..ItemsReply::default() })))
         }),
@@ -221,7 +221,7 @@ async fn copies_that_lack_something_are_not_sent_again_while_nothing_changes() {
                 count.fetch_add(1, Ordering::SeqCst);
                 let token = Token { accessor_id: "a".into(), secret_id: SECRET.into(), ..Token::default() };
                 let token = Token { name: "deploy".into(), ..token };
-                let token = if list.derived { given(token, "dc2", false) } else { token };
+                let token = if list.derived { copy_for_datacenter(token, "dc2", false) } else { token };
                 let items = vec![Item { item: Some(Of::Token(token)) }];
                 Ok(answer(frame::body(&ItemsReply { items, ..ItemsReply::default() })))
             }
@@ -270,7 +270,7 @@ async fn what_was_lent_of_a_token_is_taken_from_its_borrower() {
     store.apply(5, &Command { call: None, command: Some(command::Command::Acl(change)) });
 
     // As it arrives through a gateway, which derives a key from it.
-    let credential = DerivedToken::new(&derived.lent("dc2").text(), "dc3");
+    let credential = DerivedToken::new(&derived.for_prepared_queries_of("dc2").to_text(), "dc3");
     assert_eq!(acls.lent("dc2", &credential).unwrap().accessor, "a");
     assert!(acls.lent("dc4", &credential).is_none(), "dc4 shows what was lent to dc2");
     assert!(acls.lent("dc2", &derived).is_none());
@@ -286,9 +286,9 @@ async fn calls_wait_for_the_first_token_of_the_configuration() {
     settings.initial_management.set(Some(SECRET.to_owned()));
     let acls = Acls::new(settings, "dc1".into(), None, Arc::clone(&store), gateways);
     let early = acls.resolve(Credential::Secret(SECRET)).await.unwrap_err();
-    assert_eq!(Reason::of(&early), Reason::NoLeader, "{early}");
+    assert_eq!(Reason::from_status(&early), Reason::NoLeader, "{early}");
     let index = AtomicU64::new(5);
-    let leading = acls.keep(|command| {
+    let leading = acls.maintain(|command| {
         store.apply(index.fetch_add(1, Ordering::SeqCst), &command);
         std::future::ready(())
     });
@@ -299,7 +299,7 @@ async fn calls_wait_for_the_first_token_of_the_configuration() {
     };
     assert!(identity.is_ok(), "{identity:?}");
     let unknown = acls.resolve(Credential::Secret("another")).await.unwrap_err();
-    assert_eq!((Reason::of(&unknown), unknown.message()), (Reason::Denied, NOT_FOUND));
+    assert_eq!((Reason::from_status(&unknown), unknown.message()), (Reason::Denied, NOT_FOUND));
 }
 
 /// The settings of servers differ while they are changed. A leader without this one never creates the token.
@@ -316,7 +316,7 @@ async fn no_call_waits_for_a_first_token_that_the_leader_does_not_set() {
     let leader = server(None);
     let follower = server(Some(SECRET));
     let index = AtomicU64::new(5);
-    let leading = leader.keep(|command| {
+    let leading = leader.maintain(|command| {
         store.apply(index.fetch_add(1, Ordering::SeqCst), &command);
         std::future::ready(())
     });

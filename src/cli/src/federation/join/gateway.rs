@@ -40,7 +40,7 @@ impl Neighbour {
 
     /// `servers`: value of the flag.
     fn of(settings: &Settings, name: &str, servers: Option<&str>) -> Result<Self, String> {
-        let other = settings.text_or_default(&t::DATACENTER).to_ascii_lowercase();
+        let other = settings.string_or_default(&t::DATACENTER).to_ascii_lowercase();
         if other != name {
             return Err(format!("these are settings of {other}, and the token is for {name}"));
         }
@@ -53,7 +53,7 @@ impl Neighbour {
                 "no servers are named there (\"retry_join\"): add -servers with the addresses of those of {name}"
             ));
         }
-        Ok(Self { gossip: settings.text(&t::ENCRYPT), servers, token: settings.text(&t::ACL_TOKENS_AGENT) })
+        Ok(Self { gossip: settings.string(&t::ENCRYPT), servers, token: settings.string(&t::ACL_TOKENS_AGENT) })
     }
 }
 

@@ -69,9 +69,9 @@ impl Succession {
             ))
         })?;
         let old = Authority::from_pem(trusted.as_bytes(), old_key.as_bytes()).map_err(|e| settings(ca, e))?;
-        let old_pem = succession::part(&trusted, &old.der().into()).unwrap_or_default().to_owned();
+        let old_pem = succession::pem_block(&trusted, &old.der().into()).unwrap_or_default().to_owned();
 
-        let permitted = old.permitted().map_err(|e| settings(ca, e))?;
+        let permitted = old.permitted_domains().map_err(|e| settings(ca, e))?;
         let new = Authority::create(VALIDITY_DAYS, &permitted, SystemTime::now()).map_err(|e| settings(key, e))?;
         let stored = json!({ "Old": old_pem, "OldKey": old_key, "New": new.cert_pem(), "NewKey": new.key_pem() });
         super::super::write(&file, &stored.to_string()).map_err(|e| ApiError::Settings(e.to_string()))?;

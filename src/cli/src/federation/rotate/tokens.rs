@@ -88,7 +88,7 @@ fn with_same_grants(token: &Value) -> Value {
 /// Accessor ID of a token's successor: recorded by an earlier attempt, or new.
 fn successor(token: &Value, name: &str) -> String {
     let noted = text(token, "Description").strip_prefix(&marked(name, "")).map(str::to_owned);
-    noted.filter(|id| uuid::is_valid(id)).unwrap_or_else(|| uuid::random(rand::random()))
+    noted.filter(|id| uuid::is_valid(id)).unwrap_or_else(|| uuid::v4_from_bits(rand::random()))
 }
 
 /// Creates a successor for a token, and returns its secret. The old token records the successor first, so that a lost response leaves no

@@ -24,7 +24,7 @@ use super::{read_message, write_message};
 use crate::config::Access;
 use crate::transport::TransportKind;
 use crate::transport::happy_eyeballs::fault::{DialError, Fault};
-use crate::transport::happy_eyeballs::race::{connect, tunnel};
+use crate::transport::happy_eyeballs::race::{connect, connect_through_proxy};
 use crate::transport::proxy::Proxy;
 
 /// Timeout for one attempt.
@@ -289,7 +289,7 @@ impl RedeemAttempt {
     }
 
     async fn by_proxy(&self, proxy: &Proxy, address: &str) -> Result<JoinReply, RedeemError> {
-        let (stream, _) = tunnel(proxy, address).await.map_err(failed)?;
+        let (stream, _) = connect_through_proxy(proxy, address).await.map_err(failed)?;
         self.exchange(stream).await
     }
 

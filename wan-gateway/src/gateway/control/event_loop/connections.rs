@@ -24,7 +24,7 @@ use crate::federation::signed_record::{self, Fingerprint};
 use crate::gateway::control::gossip;
 use crate::gateway::control::peer_sync::PeerSync;
 use crate::link::connection::handle::{Link, LinkEvent};
-use crate::link::peer_limits::{Bound, LINKS_EACH, LimitSettings, MAX_MET, PeerBudget};
+use crate::link::peer_limits::{Bound, LimitSettings, MAX_LINKS_PER_DATACENTER, MAX_PEER_ADDRESSES, PeerBudget};
 use crate::link::{ConnId, Effect, Event, Links, State, Target, connection, peer_limits};
 use crate::transport::connection::Transport;
 use crate::transport::happy_eyeballs::race::DialTarget;
@@ -267,7 +267,7 @@ impl Connections {
         let kind = transport.kind();
         if matches!(kind, TransportKind::Quic | TransportKind::Tcp) {
             let addresses = self.peer_addresses.entry(datacenter.clone()).or_default();
-            if addresses.len() < MAX_MET {
+            if addresses.len() < MAX_PEER_ADDRESSES {
                 addresses.insert(from.ip().to_canonical());
             }
         }
@@ -329,14 +329,14 @@ impl Connections {
         // The last tenth is reserved for datacenters without a link.
         let limit = self.context.config.limits.connections;
         let capacity = limit - if theirs > 0 { limit / 10 } else { 0 };
-        if theirs < LINKS_EACH && self.active.len() < capacity {
+        if theirs < MAX_LINKS_PER_DATACENTER && self.active.len() < capacity {
             return true;
         }
 
         let transport = &new.transport;
         let from = transport.remote();
         transport.close(CloseCode::Full);
-        if theirs >= LINKS_EACH && new.dial.is_none() && transport.kind() != TransportKind::Relay {
+        if theirs >= MAX_LINKS_PER_DATACENTER && new.dial.is_none() && transport.kind() != TransportKind::Relay {
             self.context.slowed.refused(now, from.ip());
         }
 
@@ -437,7 +437,7 @@ impl Connections {
         let previous = self.links.up().find(|(up, ..)| *up == id).map(|(.., rtt)| rtt);
         let event = match acknowledged_since {
             Some(since) => Event::Acknowledged { conn: id, rtt, since },
-            None => Event::Heard { conn: id, rtt },
+            None => Event::ProbeAnswered { conn: id, rtt },
         };
         self.links.handle(now, event);
         previous.is_some_and(|previous| !previous.is_zero() && (cheaper(previous, rtt) || cheaper(rtt, previous)))
@@ -497,8 +497,8 @@ impl Connections {
         let mut outcome = EffectsOutcome::default();
         for effect in self.links.effects() {
             match effect {
-                Effect::Dial { key, attempt, addresses, expect, gateway, ways, deadline } => {
-                    self.dial(key, attempt, DialTarget { addresses, expect, gateway, ways, deadline });
+                Effect::Dial { key, attempt, addresses, expect, gateway, transports, deadline } => {
+                    self.dial(key, attempt, DialTarget { addresses, expect, gateway, transports, deadline });
                 }
                 // The datacenter is not at fault: if all its gateways are gone, there are many to dial.
                 Effect::Queued(datacenter) => peer_limits::count(&datacenter, Bound::Dials),
@@ -508,7 +508,7 @@ impl Connections {
                     }
                 }
                 Effect::State(id, state) => self.apply_state(id, state, transports, &mut outcome),
-                Effect::Farewell(id) => {
+                Effect::SendDrain(id) => {
                     if let Some(active) = self.active.get(&id) {
                         self.context.tasks.spawn(connection::send_drain(Arc::clone(&active.link)));
                     }
@@ -594,7 +594,7 @@ impl Connections {
             if self.links.dialled(*id) {
                 self.links.handle(now, Event::Renew { conn: *id });
             } else {
-                self.context.tasks.spawn(connection::ask_renewal(Arc::clone(&active.link)));
+                self.context.tasks.spawn(connection::request_renewal(Arc::clone(&active.link)));
             }
         }
     }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use arc_swap::ArcSwap;
 use causeway_proto::channel::Channel;
-use causeway_proto::federation::v1::{GatewayRecord, GossipFrame, Notice, SiteStatus};
+use causeway_proto::federation::v1::{GatewayRecord, GatewayStatus, GossipFrame, Notice};
 use causeway_proto::member::Members;
 use causeway_util::clock::unix_ms;
 use causeway_util::tasks::Tasks;
@@ -18,7 +18,7 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::calls::routes::Routes;
-use crate::calls::tunnel::connections::Flows;
+use crate::calls::tunnel::connections::Tunnel;
 use crate::config::Config;
 use crate::directory::Anomalies;
 use crate::federation::membership::persistence::RemovedDatacenters;
@@ -49,7 +49,7 @@ pub(crate) struct Context {
     /// The published table of routes.
     pub(crate) routes: Arc<ArcSwap<Routes>>,
     /// The published status of all datacenters.
-    pub(crate) statuses: watch::Sender<Arc<Vec<SiteStatus>>>,
+    pub(crate) statuses: watch::Sender<Arc<Vec<GatewayStatus>>>,
     /// The published anomalies of the directory, which the doctor reports.
     pub(crate) anomalies: Arc<ArcSwap<Anomalies>>,
     pub(crate) events: mpsc::Sender<LinkEvent>,
@@ -63,7 +63,7 @@ pub(crate) struct Context {
     pub(crate) removed: Arc<ArcSwap<BTreeSet<String>>>,
     /// The signed notices of those removals.
     pub(crate) removals: Arc<RemovedDatacenters>,
-    pub(crate) tunnel: Flows,
+    pub(crate) tunnel: Tunnel,
     /// Limits repeated log lines to one a minute. Only the control loop locks it.
     pub(crate) log_limiter: Mutex<LogLimiter>,
 }
@@ -93,7 +93,7 @@ impl Context {
             from_datacenter: self.config.datacenter.clone(),
             from_gateway: self.config.node_name.clone(),
             sent_unix_ms: unix_ms(SystemTime::now()),
-            sites: records,
+            records,
             ..GossipFrame::default()
         }
     }

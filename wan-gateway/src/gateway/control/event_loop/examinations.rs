@@ -11,7 +11,7 @@ use super::connections::Connections;
 use super::context::Context;
 use crate::diagnostics::doctor::probes::Doctor;
 use crate::link::connection::message::{Question, Report};
-use crate::link::peer_limits::{Bound, EXAMINE_EVERY};
+use crate::link::peer_limits::{Bound, CONNECTIVITY_CHECK_INTERVAL};
 use crate::link::{ConnId, connection};
 
 /// Most requests for connectivity checks in flight.
@@ -61,7 +61,7 @@ impl Examinations {
         let datacenter = link.datacenter.clone();
         let context = &self.context;
 
-        self.requested_at.retain(|_, at| now.saturating_duration_since(*at) < EXAMINE_EVERY);
+        self.requested_at.retain(|_, at| now.saturating_duration_since(*at) < CONNECTIVITY_CHECK_INTERVAL);
         if self.requested_at.contains_key(&datacenter) {
             let reason = "a gateway of your datacenter asked within the last minute; ask again in a minute";
             context.tasks.spawn(connection::send_report(link, Report::refused(question.nonce, reason)));

@@ -16,7 +16,7 @@ use super::records::Records;
 use crate::directory::{MAX_RECORDS, MergeResult, SkewWarnings, Source};
 use crate::federation::signed_record::RecordError;
 use crate::gateway::control::gossip;
-use crate::link::peer_limits::{Bound, MAX_GREETING, TokenBucket};
+use crate::link::peer_limits::{Bound, MAX_GREETING_BYTES, TokenBucket};
 use crate::link::{ConnId, Event, State, peer_limits};
 use crate::transport::CloseCode;
 
@@ -74,9 +74,9 @@ impl GossipReceiver {
         // Records from a removed datacenter may return through others.
         let Received { datacenter, mut frame, .. } = received;
         let removed = self.context.removed.load();
-        frame.sites.retain(|record| !record.told_by.iter().any(|dc| removed.contains(dc)));
+        frame.records.retain(|record| !record.told_by.iter().any(|dc| removed.contains(dc)));
         let source = Source { datacenter: &datacenter, unix_ms: connections.signing_time_ms(), signs };
-        let merged = records.directory.merge(now, source, frame.sites);
+        let merged = records.directory.merge(now, source, frame.records);
         records.directory.linked(now, &datacenter, &frame.from_gateway);
         self.report_refused(now, &datacenter, &merged);
         records.announce_merged(now, id, merged);
@@ -102,8 +102,8 @@ impl GossipReceiver {
         let datacenter = active.link.datacenter.clone();
         let rate_limit = self.rate_limits.entry(datacenter.clone()).or_insert_with(|| TokenBucket::gossip(now));
         let length = frame.encoded_len();
-        let is_greeting = length <= MAX_GREETING && connections.links.state(id) == State::Greeting;
-        let cost = peer_limits::cost_of_frame(length, frame.sites.len() + frame.signed.len());
+        let is_greeting = length <= MAX_GREETING_BYTES && connections.links.state(id) == State::Greeting;
+        let cost = peer_limits::cost_of_frame(length, frame.records.len() + frame.signed.len());
         if !rate_limit.take(now, cost) && !is_greeting {
             self.context.limit_exceeded(now, &datacenter, Bound::Gossip);
             return None;
@@ -220,11 +220,11 @@ impl GossipReceiver {
 /// Passes the peer's incarnation to the link state machine. If that establishes the link, sends our greeting and our directory.
 fn apply_greeting(now: Instant, received: &Received, connections: &mut Connections, records: &mut Records) {
     // An update in a datagram may overtake the greeting, which holds the incarnation.
-    let Some(incarnation) = gossip::life(&received.frame) else { return };
+    let Some(incarnation) = gossip::sender_incarnation(&received.frame) else { return };
     let id = received.link;
     let gateway = &received.frame.from_gateway;
     let was_greeting = connections.links.state(id) == State::Greeting;
-    connections.links.handle(now, Event::Hello { conn: id, gateway: gateway.clone(), life: incarnation });
+    connections.links.handle(now, Event::Greeting { conn: id, gateway: gateway.clone(), incarnation });
     if !was_greeting || connections.links.state(id) != State::Up {
         return;
     }

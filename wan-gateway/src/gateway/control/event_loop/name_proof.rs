@@ -5,7 +5,7 @@ use std::time::Instant;
 use causeway_proto::federation::v1::{GatewayRecord, SignedRecord};
 use prost::Message;
 
-use crate::directory::MAX_CLAIM;
+use crate::directory::MAX_CLAIM_BYTES;
 use crate::federation::identity::{self, Answers};
 use crate::federation::signed_record::RecordSigner;
 
@@ -53,7 +53,7 @@ impl NameProof {
 
 /// Whether a proof is short enough for a claim, which also holds a number.
 pub(super) fn fits_into_claim(proof: &SignedRecord) -> bool {
-    proof.encoded_len() + 16 <= MAX_CLAIM
+    proof.encoded_len() + 16 <= MAX_CLAIM_BYTES
 }
 
 /// Adds as many answers to a record as fit into a claim, from the first one on. `sample` is another record signed with the same key.
@@ -61,9 +61,9 @@ fn with_answers(name: GatewayRecord, answers: &[u32], sample: &SignedRecord) -> 
     let mut record = GatewayRecord { answers: answers.to_vec(), ..name };
     // ECDSA signatures vary by a few bytes.
     let signature = vec![0; sample.signature.len() + 4];
-    let mut proof = SignedRecord { site: record.encode_to_vec(), signature, ..sample.clone() };
+    let mut proof = SignedRecord { record: record.encode_to_vec(), signature, ..sample.clone() };
     while !fits_into_claim(&proof) && record.answers.pop().is_some() {
-        proof.site = record.encode_to_vec();
+        proof.record = record.encode_to_vec();
     }
     record
 }
@@ -86,13 +86,13 @@ mod tests {
         // Signatures of a P-256 key, and of RSA keys with 2048 and 4096 bits.
         let [all, some, none] = [72, 256, 512].map(|length| {
             let signed = SignedRecord {
-                site: vec![0; 900],
+                record: vec![0; 900],
                 certificate: vec![0; 32],
                 scheme: 0x0804,
                 signature: vec![0; length],
             };
             let record = with_answers(name.clone(), &questions, &signed);
-            assert!(fits_into_claim(&SignedRecord { site: record.encode_to_vec(), ..signed }) || record == name);
+            assert!(fits_into_claim(&SignedRecord { record: record.encode_to_vec(), ..signed }) || record == name);
             record.answers
         });
 

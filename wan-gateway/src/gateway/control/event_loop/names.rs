@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use causeway_proto::federation::v1::{GatewayRecord, NameClaim, SignedRecord, SiteState, SiteStatus};
+use causeway_proto::federation::v1::{GatewayRecord, GatewayState, GatewayStatus, NameClaim, SignedRecord};
 use causeway_util::clock::unix_ms;
 use rustls_pki_types::UnixTime;
 use tokio::sync::watch;
@@ -79,9 +79,10 @@ pub(super) struct NameGuard {
 }
 
 /// Whether a datacenter is linked, so that its gossip is up to date.
-fn is_linked(statuses: &[SiteStatus], datacenter: &str) -> bool {
-    let has_name = |status: &&SiteStatus| status.site.as_ref().is_some_and(|record| record.datacenter == datacenter);
-    statuses.iter().find(has_name).is_some_and(|status| status.state() == SiteState::Linked)
+fn is_linked(statuses: &[GatewayStatus], datacenter: &str) -> bool {
+    let has_name =
+        |status: &&GatewayStatus| status.record.as_ref().is_some_and(|record| record.datacenter == datacenter);
+    statuses.iter().find(has_name).is_some_and(|status| status.state() == GatewayState::Linked)
 }
 
 /// Stores a peer's proof of identity. A linked peer is alive, whatever its clock says, so the proof may be of any time.
@@ -225,7 +226,7 @@ impl NameGuard {
         // The datacenter signs the same statement anew at each attempt. Only a changed statement is announced.
         let proof = proof_of_claim(active);
         let known = self.conflicts.get(&datacenter).and_then(|known| known.proof.as_ref());
-        let is_same = |known: &&SignedRecord| proof.is_some_and(|proof| proof.site == known.site);
+        let is_same = |known: &&SignedRecord| proof.is_some_and(|proof| proof.record == known.record);
         let proof = known.filter(is_same).or(proof).cloned();
 
         active.link.close(CloseCode::NameTaken);
@@ -318,7 +319,7 @@ impl NameGuard {
         let sibling_claims = siblings.flat_map(|sibling| &sibling.claims).map(|claim| (own, claim));
         for (by, claim) in records.directory.claims(is_current).chain(sibling_claims) {
             let Some(proof) = claim.proof.as_ref().filter(|_| !liars.contains(by)) else { continue };
-            let record = match verified.entry((proof.site.as_slice(), proof.certificate.as_slice())) {
+            let record = match verified.entry((proof.record.as_slice(), proof.certificate.as_slice())) {
                 Entry::Occupied(known) => known.into_mut(),
                 Entry::Vacant(new) => match records.signer.read_ignoring_time(proof) {
                     Ok(record) => new.insert(record),

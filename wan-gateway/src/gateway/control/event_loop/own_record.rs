@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use causeway_proto::federation::v1::{Gateway, Server};
-use causeway_proto::member::{Members, take_derived};
+use causeway_proto::member::{Members, servers_accept_derived_tokens};
 use tokio::sync::watch;
 
 use super::connections::Connections;
@@ -90,7 +90,7 @@ impl OwnRecord {
             .filter(|m| m.gateway_addr().is_some())
             .map(|m| Gateway { name: m.name.clone(), addresses: m.gateway_wan().map(str::to_owned).collect() })
             .collect();
-        let takes_derived = self.copies_secrets == Some(false) && take_derived(&members);
+        let takes_derived = self.copies_secrets == Some(false) && servers_accept_derived_tokens(&members);
 
         let directory = &mut records.directory;
         let mut changed = directory.update(servers, connections.links.neighbours());

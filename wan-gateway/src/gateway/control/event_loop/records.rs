@@ -14,7 +14,7 @@ use super::context::{BATCH_DELAY, Context, certificate_time};
 use super::name_proof::NameProof;
 use super::saving::SavedFile;
 use crate::directory::persistence::{self, SavedRecords};
-use crate::directory::{Directory, MergeResult, TOMBSTONE};
+use crate::directory::{Directory, MergeResult, TOMBSTONE_TTL};
 use crate::federation::membership::GatewayError;
 use crate::federation::signed_record::{self, Fingerprint, RecordSigner};
 use crate::gateway::control::gossip;
@@ -67,7 +67,7 @@ impl Records {
             directory.disable_relay();
         }
 
-        let restored = directory.restore(now, unix_ms(SystemTime::now()), saved.sites);
+        let restored = directory.restore(now, unix_ms(SystemTime::now()), saved.records);
         // A removal is saved at once and the directory later, so the file may predate it.
         let is_outdated = directory.forget_hearsay_from(&context.removed.load());
         // The file is rewritten without the records that were refused.
@@ -127,11 +127,11 @@ impl Records {
 
     /// Saves and gossips the records that a merge changed. `source` is the link over which they arrived.
     pub(super) fn announce_merged(&mut self, now: Instant, source: ConnId, merged: MergeResult) {
-        if merged.ways || merged.own {
+        if merged.topology_changed || merged.own {
             self.other_records_changed(now);
         }
 
-        let mut updates = merged.news;
+        let mut updates = merged.updates;
         updates.retain(|record| self.directory.is_proven(&record.datacenter));
         if !updates.is_empty() {
             self.queue_updates(now, Some(source), updates);
@@ -171,7 +171,7 @@ impl Records {
         for (id, active) in active.iter_mut().filter(|(id, _)| links.state(**id) == State::Up) {
             let received = updates.values().filter(|update| update.source.is_some_and(|source| source != *id));
             let received: Vec<GatewayRecord> = received.map(|update| update.record.clone()).collect();
-            let mut records = gossip::passed_on(&received, &active.link.datacenter);
+            let mut records = gossip::records_to_forward(&received, &active.link.datacenter);
             let ours = updates.values().filter(|update| update.source.is_none());
             records.extend(ours.map(|update| update.record.clone()));
 
@@ -201,7 +201,7 @@ impl Records {
     pub(super) fn send_directory(&mut self, now: Instant, id: ConnId, connections: &mut Connections) {
         let Some(active) = connections.active.get_mut(&id) else { return };
         let mut frames = self.context.notice_frames(&self.context.removals.notices());
-        active.gossip.sync.whole(now);
+        active.gossip.sync.record_full_sync(now);
         active.gossip.sent_certificates.clear();
 
         let unsigned = self.directory.unsigned_to_forward();
@@ -311,7 +311,7 @@ impl Records {
 
     /// Turns our record into a tombstone, and returns the frame that announces it.
     pub(super) fn leave(&mut self, connections: &Connections) -> GossipFrame {
-        self.directory.renew(connections.signing_time_ms() / 1000 + TOMBSTONE.as_secs());
+        self.directory.renew(connections.signing_time_ms() / 1000 + TOMBSTONE_TTL.as_secs());
         self.directory.leave();
         self.own_frame(connections)
     }
@@ -341,7 +341,7 @@ impl Records {
             incarnation: time_ms.max(incarnation.saturating_add(1)),
             version: 1,
             left: true,
-            until: time_ms / 1000 + TOMBSTONE.as_secs(),
+            until: time_ms / 1000 + TOMBSTONE_TTL.as_secs(),
             ..GatewayRecord::default()
         };
         let proof = self.signer.sign(&tombstone).ok_or(GatewayError::Unsigned)?;
@@ -349,7 +349,7 @@ impl Records {
         tracing::warn!(gateway = name, "removed the record of a gateway of this datacenter");
 
         self.other_records_changed(now);
-        self.queue_updates(now, None, merged.news);
+        self.queue_updates(now, None, merged.updates);
         Ok(())
     }
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use causeway_proto::federation::v1::{GatewayRecord, SignedRecord, SiteStatus};
+use causeway_proto::federation::v1::{GatewayRecord, GatewayStatus, SignedRecord};
 use rustls_pki_types::UnixTime;
 
 use super::connections::Connections;
@@ -44,7 +44,7 @@ impl Siblings {
     pub(super) fn own_report(
         &self,
         known_digest: u64,
-        statuses: Vec<SiteStatus>,
+        statuses: Vec<GatewayStatus>,
         records: &mut Records,
     ) -> SiblingReport {
         let Records { directory, signer, .. } = records;

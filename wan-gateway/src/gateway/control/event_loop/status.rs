@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use causeway_proto::federation::v1::{Candidate, LinkStatus, Server, SiteStatus};
+use causeway_proto::federation::v1::{Candidate, GatewayStatus, LinkStatus, Server};
 
 use super::connections::{ActiveLink, Connections};
 use super::context::{Context, next_due};
@@ -50,7 +50,7 @@ pub(super) struct StatusPublisher {
     status: Status,
     /// How each datacenter was last reached.
     outages: Outages,
-    without_siblings: Vec<SiteStatus>,
+    without_siblings: Vec<GatewayStatus>,
 }
 
 impl StatusPublisher {
@@ -86,7 +86,7 @@ impl StatusPublisher {
     }
 
     /// The published status without what siblings report.
-    pub(super) fn without_siblings(&self) -> &[SiteStatus] {
+    pub(super) fn without_siblings(&self) -> &[GatewayStatus] {
         &self.without_siblings
     }
 
@@ -109,7 +109,7 @@ impl StatusPublisher {
         self.add_warnings(now, &mut views, &mut sources);
 
         let is_member =
-            |status: &SiteStatus| status.site.as_ref().is_none_or(|record| !removed.contains(&record.datacenter));
+            |status: &GatewayStatus| status.record.as_ref().is_none_or(|record| !removed.contains(&record.datacenter));
         let mut statuses = Status::list(directory, &views);
         statuses.retain(is_member);
         self.without_siblings.clone_from(&statuses);
@@ -118,7 +118,7 @@ impl StatusPublisher {
 
         let mut statuses = self.status.dated(now, statuses);
         // Our own servers are shown even if other datacenters may not know them.
-        for record in statuses.iter_mut().filter(|status| status.local).filter_map(|status| status.site.as_mut()) {
+        for record in statuses.iter_mut().filter(|status| status.local).filter_map(|status| status.record.as_mut()) {
             record.servers = sources.own_servers.to_vec();
         }
         self.context.statuses.send_replace(Arc::new(statuses));
@@ -289,7 +289,7 @@ impl StatusSources<'_> {
         let error = |via: &str| self.relays.error(now, datacenter, via).map(str::to_owned);
         explain::candidates(&KnownPaths {
             links,
-            ways: relayed.map(|route| (route, error(&route.via))).collect(),
+            routes: relayed.map(|route| (route, error(&route.via))).collect(),
             neighbours: neighbours.iter().map(String::as_str).filter(|name| *name != datacenter).collect(),
             dialable: self.directory.can_dial(datacenter),
             refused: refusal,

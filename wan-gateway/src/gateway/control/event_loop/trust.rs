@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use causeway_certs::signed_statement::still_gateway;
+use causeway_certs::signed_statement::verify_gateway;
 
 use super::connections::Connections;
 use super::context::{Context, certificate_time};
@@ -26,7 +26,7 @@ pub(super) struct Trust {
 
 impl Trust {
     pub(super) fn new(context: Arc<Context>, now: Instant) -> Self {
-        let own_certificate = context.tls.material().shown();
+        let own_certificate = context.tls.material().certificate_der();
         Self { context, check_at: now + CERTIFICATE_CHECK_INTERVAL, own_certificate }
     }
 
@@ -70,7 +70,7 @@ impl Trust {
             records.invalidate_topology();
         }
 
-        let certificate = self.context.tls.material().shown();
+        let certificate = self.context.tls.material().certificate_der();
         if certificate == self.own_certificate {
             return;
         }
@@ -97,7 +97,7 @@ impl Trust {
         for (id, active) in &connections.active {
             let chain = active.link.conn.chain();
             let datacenter = &active.link.datacenter;
-            let Err(reason) = still_gateway(self.context.tls.material(), &chain, datacenter, now) else { continue };
+            let Err(reason) = verify_gateway(self.context.tls.material(), &chain, datacenter, now) else { continue };
 
             if connections.links.state(*id) == State::Draining {
                 // This is expected: a link with a renewed certificate replaced it.

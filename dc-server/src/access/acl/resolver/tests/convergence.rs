@@ -25,7 +25,7 @@ impl Pair {
             let mut items = credential(&source);
             for item in &mut items {
                 if let Some(Of::Token(token)) = &mut item.item {
-                    *token = given(std::mem::take(token), "dc2", false);
+                    *token = copy_for_datacenter(std::mem::take(token), "dc2", false);
                 }
             }
             let response = answer(frame::body(&ItemsReply { items, ..ItemsReply::default() }));
