@@ -35,6 +35,35 @@ async fn a_killed_gateway_is_unreachable_and_calls_in_flight_end() {
     assert_eq!(refusal.0, Reason::Unreachable);
 }
 
+/// Each gateway of dc2 is killed while it has the write, after the next one has linked. Only the sixth one answers.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_call_outlasts_many_broken_links() {
+    const LAST: usize = 5;
+    let federation = Federation::new(&["dc1", "dc2"]);
+    let hub = federation.site("dc1").start().await;
+    let start_gateway = async |number: usize| {
+        let name = format!("gateway-{number}");
+        let mut plan = federation.site("dc2").outbound_only().dials(&[hub.addr()]).with(|c| c.node_name = name.clone());
+        plan.toy = Some(Arc::new(Toy { datacenter: "dc2".into(), mute: (number < LAST).into(), ..Toy::default() }));
+        let gateway = plan.start().await;
+        until("a link", || hub.is_up(&name, "quic")).await;
+        gateway
+    };
+    let mut current = start_gateway(0).await;
+
+    let door = hub.door();
+    let mut write = request(APPLY, "dc2", "value");
+    write.headers_mut().insert("grpc-timeout", http::HeaderValue::from_static("300S"));
+    let call = tokio::spawn(async move { read(door.call(write).await.unwrap()).await });
+    for number in 1..=LAST {
+        until("the write arrives", || current.toy.arrivals.load(Ordering::SeqCst) > 0 || call.is_finished()).await;
+        let next = start_gateway(number).await;
+        std::mem::replace(&mut current, next).kill().await;
+    }
+
+    assert_eq!(call.await.unwrap(), Ok(("dc2".to_owned(), "value".into())));
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_gateway_without_room_for_another_link_says_so() {
     let federation = Federation::new(&["dc1", "dc2", "dc3"]);

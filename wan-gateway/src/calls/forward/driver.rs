@@ -39,10 +39,13 @@ use crate::link::{ConnId, State};
 const MAX_BUFFERED: usize = 8 << 20;
 /// Timeout for opening a stream; with thousands of calls in flight the peer's limit may be reached.
 const OPEN: Duration = Duration::from_secs(1);
-/// Time in which the routing table is replaced after a link broke.
-const NEXT_TABLE: Duration = Duration::from_millis(50);
-/// Links tried for one call.
-const TRIES: usize = 4;
+/// Timeout for the routing table that follows the break of a link. It normally comes at once, but later on a busy machine.
+const NEXT_TABLE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Links that carry one call at the same time.
+const MAX_PARALLEL_ATTEMPTS: usize = 4;
+/// Links tried for one call. Each remote gateway has two, and behind a load balancer those of all gateways can break together, so the
+/// limit must leave attempts for the link that is dialled next.
+const MAX_ATTEMPTS: usize = 32;
 /// Time beyond a round trip (but at least half of one) without an acknowledgement or response, after which a link is doubtful or a response
 /// late. A healthy link acknowledges within a round trip and some 25 ms.
 const HEDGE: Duration = Duration::from_millis(40);
@@ -235,20 +238,23 @@ async fn first_response(
     let target = call.target;
     let unreachable = || routes.load().unreachable(std::time::Instant::now(), target);
     let mut attempts_in_flight = FuturesUnordered::new();
-    let (mut tried, mut attempts, mut is_table_new) = (Vec::new(), 0, false);
+    let mut tried = Vec::new();
+    let mut attempts = 0;
+    let mut last_failure = Instant::now();
     let mut doubts: Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(std::future::pending());
     loop {
         if attempts_in_flight.is_empty() {
-            if attempts >= TRIES {
+            if attempts >= MAX_ATTEMPTS {
                 return Err(unreachable());
             }
             let table = routes.load_full();
             let Some(link) = table.pick(target, &tried) else {
                 let Some(wait) = table.wait_for_link(std::time::Instant::now(), target) else {
                     // A link that broke just now may still be in this table: the next one says whether to wait for another.
-                    let may_be_old = !tried.is_empty() && !is_table_new;
-                    if may_be_old && tokio::time::timeout(NEXT_TABLE, table.replaced()).await.is_ok() {
-                        is_table_new = true;
+                    let may_be_old = tried.iter().any(|id| table.link(target, *id).is_some());
+                    if may_be_old
+                        && tokio::time::timeout_at(last_failure + NEXT_TABLE_TIMEOUT, table.replaced()).await.is_ok()
+                    {
                         continue;
                     }
                     return Err(unreachable());
@@ -278,7 +284,7 @@ async fn first_response(
                 }
                 Err(failure) => failure,
             },
-            () = &mut doubts, if repeatable && attempts < TRIES => {
+            () = &mut doubts, if repeatable && attempts < MAX_ATTEMPTS && attempts_in_flight.len() < MAX_PARALLEL_ATTEMPTS => {
                 let table = routes.load_full();
                 match table.pick(target, &tried) {
                     Some(link) => {
@@ -307,6 +313,7 @@ async fn first_response(
                 continue;
             }
         };
+        last_failure = Instant::now();
         let (link, why, again) = match failure {
             Failure::Unsent(link, why, body) => {
                 rest = body;
